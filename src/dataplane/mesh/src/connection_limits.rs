@@ -13,8 +13,9 @@ const MAX_PORT_CONNECTIONS: usize = 12_288;
 /// A port may have this many connections for each one that the node has left, so that several full
 /// ports cannot starve the others either.
 const PORT_CONNECTIONS_PER_FREE: usize = 3;
-/// The edge starts to evict connections when a port could grow by less than one in this many. An
-/// evicted connection takes a moment to close, and new clients should not wait for that.
+/// The proxy for HTTP routes starts to evict (reset) connections when a port could grow by less
+/// than one in this many. An evicted connection takes a moment to close, and new clients should not
+/// wait for that.
 const EDGE_HEADROOM_DIVISOR: usize = 16;
 /// Interval between checks whether a port is below its share of the connections again.
 pub const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -2,8 +2,6 @@
 //!
 //! A local replica is reached directly. A remote replica is reached through a tunnel to its node.
 //! The tunnel uses the agents' QUIC connection.
-//!
-//! The [crate's documentation](crate#terms) defines *backend* and *tunnel*.
 
 use super::local_connect::connect_local;
 use super::stream::MeshStream;

@@ -1,8 +1,8 @@
 //! Data plane of the routing mesh.
 //!
-//! A published port accepts connections on this node and forwards them to any routable replica. The
-//! data plane applies the route table that the core publishes. It never decides which replicas are
-//! routable.
+//! A published port accepts connections on this node and forwards them to a replica on any node.
+//! The core decides which replicas may receive traffic, and publishes them as the route table. The
+//! data plane only applies that table.
 //!
 //! The rule "stop a task only after every node has stopped routing to it" depends on two
 //! invariants:

@@ -1,15 +1,16 @@
 //! Load balancer: round robin, source affinity, and an optional preference for local replicas.
-//! During a canary release, it first selects a group by weight, and applies these within the group.
 //!
-//! The [crate's documentation](crate#terms) defines *backend*, *canary release*, *stable* and
-//! *split*.
+//! A *backend* is a replica that may get new connections. During a canary release, a *split*
+//! divides the backends into the *canary* group, which runs the new revision, and the *stable*
+//! group. The balancer then first selects a group by weight, and applies its rules within that
+//! group.
 
 use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;
 use peer_routing::{Backend, BackendAddress, Backends, Split, SplitCursor};
 use std::net::IpAddr;
 
-/// The selection state of one frontend.
+/// The selection state of one published port or route destination.
 #[derive(Default)]
 pub struct LoadBalancer {
     split_cursor: SplitCursor,

@@ -2,7 +2,7 @@
 //!
 //! If a port enables the protocol, each connection to a replica starts with a header that contains
 //! the client's address. A published port never accepts such a header, because the client could
-//! forge it. The edge accepts one from a trusted proxy.
+//! forge it. The proxy for HTTP routes accepts one from a trusted proxy.
 
 use peer_model::spec::ProxyProtocol;
 use std::net::{IpAddr, SocketAddr};

@@ -1,11 +1,12 @@
 //! Routing state of the userspace data plane: the active route table, replica selection and
 //! connection tracking.
 //!
+//! The *route table* lists the *backends* of each *frontend*: the replicas that may get the new
+//! connections of a published port or of HTTP routes. During a canary release, a frontend has a
+//! *split*, which gives the new revision a share of the traffic.
+//!
 //! A connection is *tracked* from the selection of its replica until it ends, so that the replica
 //! is not stopped while the connection is in use.
-//!
-//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
-//! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
 mod active_routes;
 mod port_status;
@@ -73,14 +74,15 @@ struct Inner {
     open: BTreeMap<TaskId, Slab<Arc<ConnectionActivity>>>,
     /// Counters of each frontend, kept while the frontend is in the table.
     totals: BTreeMap<Frontend, Arc<PortCounters>>,
-    /// Statistics of routable replicas, and of deregistered replicas that still have connections.
+    /// Statistics of the replicas in the table, and of removed replicas that still have
+    /// connections.
     replicas: BTreeMap<(Frontend, TaskId), ReplicaStats>,
     /// Ports that cannot be bound on this node, with the error.
     blocked: BTreeMap<Port, String>,
     /// The addresses at which another program listens on a port that the mesh has bound on the
     /// remaining addresses.
     taken: BTreeSet<(Port, IpAddr)>,
-    /// The private ports whose `listen` matches no address of this node.
+    /// The ports whose `listen` option matches no address of this node.
     unmatched: BTreeSet<Port>,
 }
 
@@ -235,8 +237,9 @@ impl RoutingState {
         })
     }
 
-    /// Looks up a local replica for an incoming tunnel, and starts tracking the connection under
-    /// the same lock. Returns `None` if `target` is not a published target of `task`.
+    /// Looks up a local replica for a connection that another node forwards, and starts tracking
+    /// the connection under the same lock. Returns `None` if `target` is not a published target of
+    /// `task`.
     pub fn admit_tunnel(
         self: &Arc<Self>,
         task: TaskId,

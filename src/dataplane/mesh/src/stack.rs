@@ -35,7 +35,7 @@ macro_rules! layers {
     ($first:expr, $($rest:expr),+ $(,)?) => { $first(layers![$($rest),+]) };
 }
 
-/// Returns the layers of an HTTP-aware published port.
+/// Returns the layers of a published port that balances HTTP requests.
 fn port_stack() -> impl Service<PublishedPort, Output = ProxyResponse> {
     layers![
         FinishResponse,
@@ -55,7 +55,7 @@ fn port_stack() -> impl Service<PublishedPort, Output = ProxyResponse> {
     ]
 }
 
-/// Returns the layers of the edge, for a request whose route has been looked up.
+/// Returns the layers of the HTTP and HTTPS ports, for a request whose route has been looked up.
 fn route_stack() -> impl Service<EdgeRequest, Output = ProxyResponse> {
     layers![
         CountResponse,

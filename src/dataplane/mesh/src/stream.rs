@@ -12,7 +12,8 @@ use tokio::net::TcpStream;
 pub enum MeshStream {
     /// A TCP connection of this node.
     Tcp(TcpStream),
-    /// A tunnel or an edge relay. Dropping it before a shutdown aborts it.
+    /// A connection that is carried to or from another node. Dropping it before a shutdown aborts
+    /// it.
     Quic(TunnelStream),
 }
 

@@ -1,13 +1,13 @@
-//! Counters of each task's traffic on frontends that have a [`peer_routing::Split`].
+//! Counters of each task's traffic on the ports and routes (*frontends*) that have a canary
+//! release. See [`peer_routing::Split`].
 //!
 //! An [`Attempt`] measures one request or connection, and adds it with one atomic operation.
 //! [`crate::traffic_report`] sends the increments to the core.
 //!
 //! The leader compares these counts between the two revisions of a canary release. A failure of the
-//! path to a node must not count against a revision. A tunnel that cannot be opened is therefore
-//! not counted, and a request that gets no response through a tunnel is *unconfirmed*.
-//!
-//! The [crate's documentation](crate#terms) defines *split* and *tunnel*.
+//! path to a node must not count against a revision. A failure to reach another node is therefore
+//! not counted. A request that gets no response from another node is *unconfirmed*: it is kept
+//! apart, and reported later if that node has stayed up.
 
 mod attempt;
 mod watched_replica;

@@ -1,10 +1,8 @@
 //! Periodic reports of the [`crate::traffic`] counters, as [`MeshEvent::Traffic`].
 //!
-//! A request that gets no response through a tunnel is ambiguous, because a dead node looks like a
-//! task that hangs. It is reported after [`CONFIRMATION_DELAY`], and only if the task has stayed in
-//! the route table.
-//!
-//! The [crate's documentation](crate#terms) defines *tunnel* and *route table*.
+//! A request that gets no response from a replica on another node is ambiguous, because a dead node
+//! looks like a task that hangs. It is reported after [`CONFIRMATION_DELAY`], and only if the task
+//! is still in the route table by then.
 
 use super::MeshEventSender;
 use super::routing::RoutingState;

@@ -1,4 +1,5 @@
-//! The byte stream inside a tunnel or an edge relay, which ends like a TCP connection.
+//! A client's TCP connection inside a QUIC stream between two agents, with both of its possible
+//! ends: a FIN and a reset.
 //!
 //! The bytes travel in *chunks*: a length in two big-endian bytes, and then that many bytes. An
 //! empty chunk stands for a FIN. A QUIC stream that ends without one stands for a TCP reset.
@@ -7,8 +8,9 @@
 //! unless the sender has shut the stream down. Truncated data therefore never looks complete.
 //!
 //! A QUIC reset cannot stand for a TCP reset, because it discards the bytes that are unsent or
-//! unread. The marker is on the normal end, so that an abort only drops the stream and never waits.
-//! quinn still sends the accepted bytes, for which the receiver has already granted room.
+//! unread. It is the FIN that has a marker, and not the reset, so that an abort only drops the
+//! stream and never waits. quinn still sends the accepted bytes, for which the receiver has already
+//! granted room.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

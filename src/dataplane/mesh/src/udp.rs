@@ -5,8 +5,6 @@
 //! first reply, the last datagram is resent to another replica. Otherwise, datagrams may be lost,
 //! as usual for UDP.
 //!
-//! The [crate's documentation](crate#terms) defines *flow*, *backend*, *deregistered* and *tunnel*.
-//!
 //! This module passes each datagram of a port to its flow. `flow` relays it, and `limits` bounds
 //! the flows of all ports.
 

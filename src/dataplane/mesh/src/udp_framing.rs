@@ -1,9 +1,8 @@
 //! UDP sockets to replicas, and framing of datagrams in tunnels.
 //!
-//! In a tunnel, each datagram has a two-byte big-endian length prefix. A tunnel is reliable and
-//! ordered, which UDP does not require but tolerates.
-//!
-//! The [crate's documentation](crate#terms) defines *tunnel*, *flow* and *target*.
+//! A *flow* is one client's traffic. It reaches another node through a *tunnel*, a QUIC stream, in
+//! which each datagram has a two-byte big-endian length prefix. A tunnel is reliable and ordered,
+//! which UDP does not require but tolerates.
 
 use super::routing::TrackedConnection;
 use peer_io_util::descriptors;

@@ -1,11 +1,12 @@
-//! Userspace data plane.
+//! Userspace data plane: the proxies that forward published ports through the agent's process.
 //!
-//! Each published TCP port has a listener. A connection is served by a copy loop or, on an
-//! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
-//! ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
+//! Each published TCP port has a listener. A connection is served by a copy loop or, on a port that
+//! balances HTTP requests, by a reverse proxy ([`super::http`]). Each published UDP port has one
+//! socket ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
 //!
-//! The [crate's documentation](crate#terms) defines *route table*, *HTTP-aware*, *range*, *tunnel*,
-//! *drain* and *blocked*.
+//! This file starts the tasks, and accepts the *tunnels* (QUIC streams) with which other nodes
+//! reach local replicas. It also reports when a stopping replica has *drained*: all of its
+//! connections are closed or idle.
 
 use super::connection_limits::MAX_CONNECTIONS;
 use super::connector::Connector;

@@ -1,7 +1,7 @@
 //! Status types of the data plane, used by `peer mesh ls` and the metrics.
 //!
-//! The [crate's documentation](crate#terms) defines *routable*, *drain*, *range* and *HTTP-aware*.
-//! An HTTP-aware port is proxied in userspace, which balances each request separately.
+//! An *HTTP-aware* port is proxied in userspace, which balances each request separately. A *range*
+//! is a long run of consecutive ports, which only the kernel forwards.
 
 use peer_model::canary::traffic::LatencyHistogram;
 use peer_model::ids::{NodeId, TaskId};
@@ -51,7 +51,7 @@ pub struct PortView {
     pub last_port: Option<u16>,
     /// The port's proxy and load-balancing options.
     pub options: PortOptions,
-    /// The restrictions of a private port.
+    /// The port's `listen` and `allow` options, which restrict its clients.
     pub access: PortAccess,
     /// True if the port is closed here, because its `listen` matches no address of this node.
     pub is_unmatched: bool,

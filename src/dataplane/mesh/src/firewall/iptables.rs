@@ -1,6 +1,7 @@
 //! Evaluation of the output of `iptables -S`, here called a *listing*, for one packet.
 //!
-//! The [parent module](super) explains how rules that only possibly match are treated.
+//! A condition that this module does not implement gives `Match::Maybe`. The evaluation of the
+//! chain then follows both cases.
 
 use super::packet::{Packet, selects_zone};
 use super::{DROP_POLICY, Match, Port, Rule, Table, Verdict, sources};

@@ -1,7 +1,8 @@
 //! Evaluation of a machine's input filter for the first TCP or UDP packet to a port.
 //!
-//! Rules can contain matches that this module does not implement. Such a rule may or may not apply,
-//! and both cases are followed. There are two questions, and each errs on its safe side:
+//! A rule can have a condition that this module does not implement. Such a rule may or may not
+//! apply, so the evaluation follows both cases. There are two questions, and each errs on its safe
+//! side:
 //!
 //! - [`Firewall::fix`] reports a port as blocked only if no case accepts the packet, so an unusual
 //!   rule set causes no false alarm in `peer doctor`.

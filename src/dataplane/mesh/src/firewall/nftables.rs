@@ -1,7 +1,8 @@
 //! Evaluation of the output of `nft -j`, here called a *ruleset*, for one packet.
 //!
-//! The [parent module](super) explains how rules that only possibly match are treated. `nft_rule`
-//! evaluates the statements of a single rule.
+//! A port counts as blocked only if the packet is dropped in every case, including those in which a
+//! rule with an unknown condition matches or does not match. `nft_rule` evaluates the statements of
+//! a single rule.
 
 use super::nft_rule::{any_item, evaluate_rule};
 use super::packet::Packet;

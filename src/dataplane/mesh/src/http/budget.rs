@@ -1,4 +1,4 @@
-//! Memory budget of the HTTP-aware ports.
+//! Memory budget of the ports that proxy HTTP requests.
 //!
 //! A port may hold as much as the node has left. One port therefore gets at most half of the node's
 //! budget, a second one half of the rest, and so on. This is the dynamic threshold of Choudhury and

@@ -1,18 +1,17 @@
-//! HTTP reverse proxy for HTTP-aware ports and routes. It balances each request separately.
+//! HTTP reverse proxy for routes, and for *HTTP-aware* published ports, which balance each request
+//! and not each connection.
 //!
-//! The drain invariants apply per request:
+//! A replica is stopped only when nothing is open on it. Here, that is decided per request:
 //!
 //! - A request counts as open on its replica from selection until the last byte of the response.
 //! - An idle pooled connection does not count as open. It is closed when its replica leaves the
 //!   route table.
 //! - A client connection closes only when the client closes it, when it times out, or between
-//!   requests when the port is removed or the agent stops. It is reset if a private port no longer
-//!   admits the client.
+//!   requests when the port is removed or the agent stops. It is reset if the port's `listen` or
+//!   `allow` option no longer admits the client.
 //!
 //! This module serves the connections. Each request then passes the [`layers`], in the order of
 //! [`crate::stack`]. [`usage`] and [`budget`] bound what slow clients hold.
-//!
-//! The [crate's documentation](crate#terms) defines *HTTP-aware*, *route table* and *drain*.
 
 mod budget;
 #[cfg(test)]

@@ -1,13 +1,11 @@
 //! Pool of reusable HTTP connections to replicas.
 //!
-//! An idle connection stays in the pool only while its replica is routable for its frontend. The
-//! check and the insertion happen under the pool's lock, and the pool is pruned after every route
-//! table change. No connection to a deregistered replica can therefore remain.
+//! An idle connection stays in the pool only while the route table lists its replica for its
+//! *frontend*, the published port or HTTP route that it serves. The check and the insertion happen
+//! under the pool's lock, and the pool is pruned after every route table change. No connection to a
+//! removed replica can therefore remain.
 //!
-//! A connection serves one client connection at a time. See [`lease`] for h2c.
-//!
-//! The [crate's documentation](crate#terms) defines *routable*, *deregistered*, *backend* and
-//! *route table*.
+//! A connection serves one client connection at a time. See [`lease`] for h2c (HTTP/2 without TLS).
 
 mod lease;
 
@@ -52,7 +50,7 @@ const MAX_STREAMS: usize = 64;
 /// HTTP/2 receive window per response. The connection window is the sum of all stream windows, so
 /// slow clients cannot block other responses.
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// The receive window of a tunnel, which the transport sets.
+/// The receive window of a tunnel (a QUIC stream to another agent), which the transport sets.
 pub const TUNNEL_WINDOW_BYTES: usize = 1024 * 1024;
 
 /// Returns how much of one response from `backend` the agent can receive before the proxy reads it.

@@ -1,19 +1,19 @@
 //! Memory accounting and stall detection for one client connection.
 //!
-//! A connection estimates what it holds, and charges everything above [`UNCHARGED_BYTES`] to its
-//! [`PortBudget`]. A request counts until its last byte is written to the socket, which can be long
-//! after hyper has dropped its body.
+//! A connection estimates the memory that it holds, and *charges* everything above
+//! [`UNCHARGED_BYTES`] to its [`PortBudget`]. A request counts until its last byte is written to
+//! the socket, which can be long after hyper has dropped its body.
+//!
+//! The [`Pressure`] shows how full that budget is. Under pressure, new requests wait in a queue. A
+//! connection is *evicted* (reset) if it stalls or cancels too many requests. The *edge*, the proxy
+//! on the HTTP and HTTPS ports, also evicts connections to make room for others.
 //!
 //! A response that waits for its replica is not [delayed](super::stall), so long polls and idle
 //! streams have no timeout here. The exception is a client that has sent its FIN. It has probably
 //! left, so its connection is charged in full, and counts as a slow transfer.
 //!
-//! A transfer only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
-//! a transfer is waiting.
-//!
-//! A *transfer* is the upload of a request or the download of a response. The [`Pressure`] shows
-//! how full the port's budget is. To *evict* a connection is to reset it. The *edge* is the proxy
-//! for the routes on the HTTP and HTTPS ports.
+//! A *transfer*, the upload of a request or the download of a response, only updates counters.
+//! [`ConnectionUsage::watch`] reads the clock, and only while a transfer is waiting.
 
 mod checks;
 mod prefetch;
@@ -279,7 +279,8 @@ impl ConnectionUsage {
         let pressure = self.budget.pressure();
         let request_state = RequestState::new(request);
 
-        // `turn` is `None` for a request that starts at once. A queued request must wait for it.
+        // The closure returns `None` to refuse the request. Otherwise `turn` is `None` for a
+        // request that starts at once, and a queued request must wait for it.
         let (id, turn) = self.update(|state| {
             state.last_request_id += 1;
             state.idle_since = None;

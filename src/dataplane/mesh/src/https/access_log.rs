@@ -1,5 +1,5 @@
-//! The access log, which has one line for each request to the edge, and one for each connection
-//! that ends because of its handshake or an invalid request head.
+//! The access log, which has one line for each request to the edge (the proxy for HTTP routes), and
+//! one for each connection that ends because of its handshake or an invalid request head.
 //!
 //! A line has no query string and no header, because those often contain credentials.
 //!

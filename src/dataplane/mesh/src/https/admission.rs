@@ -1,12 +1,11 @@
-//! The list of the edge's connections: the limit for each source, and the eviction when a port is
-//! nearly full.
+//! The list of the connections to the *edge*, this node's proxy on the HTTP and HTTPS ports. It
+//! limits the connections of each source, and *evicts* (resets) some when a port is nearly full.
 //!
 //! An eviction ranks all connections, and resets the first few. A request therefore never touches
 //! the shared list, and the cost of a ranking is spread over many new connections.
 //!
-//! The *edge* is this node's proxy on the HTTP and HTTPS ports. A *source* is a client's IPv4
-//! address or IPv6 /64. A connection is *unproductive* if it has been handshaking, idle or slow for
-//! a while.
+//! A *source* is a client's IPv4 address or IPv6 /64. A connection is *unproductive* if it has been
+//! handshaking, idle or slow for a while.
 //!
 //! Unproductive connections go first. Any other connection can be evicted too, because an attacker
 //! can open whatever a normal client can, such as a WebSocket. See [`Rank`].

@@ -1,7 +1,10 @@
-//! The steps of a connection to the edge before its first request: the PROXY header, the limit for
-//! its address, and then the TLS handshake or the relay to a full node.
+//! The steps of a connection to the *edge* (the proxy for HTTP routes) before its first request.
 //!
-//! The [parent module](super) defines *edge*, *full node*, *worker* and *trusted proxy*.
+//! 1. Read the PROXY header of a *trusted proxy*, a load balancer that may report its client's
+//!    address. This comes first, because the next step needs that address.
+//! 2. Apply the limit on the connections of one address.
+//! 3. On HTTPS, perform the TLS handshake. A *worker* node without the host's key instead relays
+//!    the connection to a *full node*, which has all keys.
 
 use super::admission::Admission;
 use super::proxy_header::{self, ClientAddresses};

@@ -1,17 +1,14 @@
 //! The edge: this node's HTTP and HTTPS ports, which serve the routes.
 //!
-//! A connection passes [`admission`], [`proxy_header`] and [`tls`], and is then served like one on
-//! an HTTP-aware port. [`request`] selects the route of each request, and [`layers`] apply it. A
-//! worker that has no key for the host passes the encrypted connection to a full node with
-//! [`relay`].
+//! A connection passes [`admission`], [`proxy_header`] and [`tls`], and is then served by the HTTP
+//! reverse proxy. [`request`] selects the route of each request, and [`layers`] apply it.
 //!
-//! Invariant: only the peer of a TCP connection can be a trusted proxy. An address from a PROXY
-//! header or from a worker never makes forwarding headers count.
+//! A *worker* is a node that only runs tasks, and may have no key for the host. It then uses
+//! [`relay`] to pass the encrypted connection to a *full node*, which has the cluster's keys.
 //!
-//! A *full node* has the cluster's keys, and a *worker* only runs tasks. A *trusted proxy* is a
-//! load balancer in front of the edge, which may report its client's address.
-//!
-//! The [crate's documentation](crate#terms) defines *HTTP-aware*.
+//! A *trusted proxy* is a load balancer in front of the edge, which may report its client's
+//! address. Invariant: only the peer of a TCP connection can be one. An address from a PROXY header
+//! or from a worker never makes forwarding headers count.
 
 mod access_log;
 mod admission;

@@ -1,4 +1,7 @@
-//! The lookup of a request's route, which decides what [`super::layers`] do with the request.
+//! The lookup of a request's route on the *edge*, this node's proxy on the HTTP and HTTPS ports. It
+//! decides what [`super::layers`] do with the request.
+//!
+//! A *trusted proxy* is a load balancer in front of the edge whose forwarding headers count.
 //!
 //! The route is looked up for each request, and a request in progress keeps the one that it found.
 //! A change of a route therefore closes no connection and no stream.
@@ -7,7 +10,8 @@
 //!
 //! 1. The host is ambiguous, or the path cannot be normalized: 400.
 //! 2. The connection's certificate does not cover the host: 421.
-//! 3. The request is an ACME challenge for a host that peer orders for: the answer, or 404.
+//! 3. The request is an ACME challenge for a host whose certificate the cluster orders: the answer,
+//!    or 404.
 //! 4. No route matches, or the route has `tls=off` and the connection has TLS: 404. But
 //!    [`HEALTH_PATH`] gets 200 if no route matches.
 //! 5. The route redirects to another host or to HTTPS: 308. But a proxy that is not trusted, and
@@ -16,9 +20,6 @@
 //! 7. The request is forwarded.
 //!
 //! `OPTIONS *` belongs to the route for the whole host.
-//!
-//! The *edge* is this node's proxy on the HTTP and HTTPS ports. A *trusted proxy* is a load
-//! balancer in front of it whose forwarding headers it accepts.
 
 mod host;
 mod lookup;

@@ -1,13 +1,10 @@
-//! The TLS handshake of the edge, and its certificates.
+//! The TLS handshake and the certificates of the *edge*, this node's proxy for HTTP routes.
 //!
-//! The hello is read before a configuration is chosen, so that a worker can still relay the whole
-//! stream if it has no key for the host.
+//! The client's first message, the *hello*, names the host. It is read before a configuration is
+//! chosen, so that a worker node without the host's key can still relay the whole stream.
 //!
 //! All certificates share the key of the session tickets. That is safe, because rustls resumes a
 //! session only for the server name for which it was created.
-//!
-//! The *edge* is this node's proxy on the HTTP and HTTPS ports. The *hello* is the client's first
-//! TLS message, which names the host. A *worker* is a node that only runs tasks.
 
 mod hello;
 mod turns;

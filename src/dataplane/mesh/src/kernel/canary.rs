@@ -1,15 +1,15 @@
-//! Traffic counts and UDP flows of the ports that have a split.
+//! Traffic counts and UDP flows of the ports that have a canary release, in which the *canary*
+//! replicas run the new revision.
 //!
-//! Attempts, refusals and unfinished connections come from nftables counters. Replacing the table
-//! restarts them, so they are read just before that. The counters of a previous agent process are
-//! never read.
+//! TCP connection *attempts*, refusals and unfinished connections come from nftables counters.
+//! Replacing the table restarts them, so they are read just before that. The counters of a previous
+//! agent process are never read.
 //!
 //! No packet shows that an attempt was never answered, so those attempts come from conntrack.
 //!
-//! An *attempt* is a TCP connection attempt. A canary replica is *withdrawn* when the rules no
-//! longer send it any traffic, as after an abort.
-//!
-//! The [crate's documentation](crate#terms) defines *split*, *canary* and *flow*.
+//! A canary replica is *withdrawn* when the rules no longer send it any traffic, as after an abort.
+//! Its UDP *flows* (the conntrack entries of its clients) are then deleted, so that the clients
+//! move.
 
 use super::rules::{CountedGroup, Rules};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};

@@ -2,8 +2,8 @@
 //!
 //! It reads back the parts of the table that `rules` renders, and skips all other objects.
 //!
-//! The [crate's documentation](crate#terms) defines *target*, *ingress network*, *range* and
-//! *split*.
+//! A *target* is an address to which a rule translates connections. An *ingress address* is the one
+//! at which other nodes reach a local replica.
 
 use super::rules::{INGRESS_PORTS, Target};
 use peer_model::spec::Protocol;
@@ -61,7 +61,8 @@ impl Listing {
         };
         let Address::Map { data: round_robin } = addr;
 
-        // A port with a split has one rule for each group, so add to the earlier targets.
+        // A port with a canary release has one rule for each revision, so add to the earlier
+        // targets.
         let targets = self.ports.entry(port).or_default();
         let (_, published_port) = port;
         for (_, target) in round_robin.set {

@@ -1,12 +1,12 @@
 //! The reconciler's netlink access to the kernel: conntrack entries, counters and the nftables
 //! generation.
 //!
-//! Failures are logged here and not returned. The reconciler repeats its work periodically.
+//! Failures are logged here and a read then returns `None`. The reconciler repeats its work
+//! periodically.
 //!
 //! The *nftables generation* is the kernel's counter of changes to all rules. A *dump* is a listing
-//! of conntrack entries.
-//!
-//! The [crate's documentation](crate#terms) defines *target* and *range*.
+//! of conntrack entries. A *target* is an address to which a rule translates connections. For a
+//! *range* of published ports, one target with the first port stands for all of them.
 
 use super::error::SyncError;
 use super::ranges::TargetIndex;

@@ -4,7 +4,7 @@
 //! address, because nftables cannot add an offset to a port. No failed bind reveals a conflict with
 //! another program, so the chain skips the listening ports that `/proc/net` shows.
 //!
-//! The [crate's documentation](crate#terms) defines *range*, *target* and *backend*.
+//! A *target* is the address and port of a replica, to which a rule translates connections.
 
 mod host_sockets;
 

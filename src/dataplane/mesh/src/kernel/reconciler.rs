@@ -1,23 +1,19 @@
-//! The task that keeps the rules and the conntrack table in line with the route table, and reports
-//! the kernel data plane's events.
+//! The task that keeps the nftables rules and the conntrack table in line with the *route table*,
+//! which lists the replicas behind each published port.
 //!
-//! It polls conntrack while a report is outstanding. A [`RemovalTracker`] decides from the entries
-//! when to send [`MeshEvent::Applied`] and [`MeshEvent::Drained`]. `Applied` means that a table's
-//! rules are installed, and that no connection attempt to a removed target is pending. `Drained`
-//! means that a task's connections have had no recent traffic. A task is stopped only after both.
+//! A replica is stopped only after two events from this task:
 //!
-//! The userspace data plane runs beside the kernel's. It binds each published port except for
-//! ranges, and serves the connections that no rule matches. Both events therefore also wait for it.
+//! - [`MeshEvent::Applied`]: a table's rules are installed, and no connection attempt is pending to
+//!   a removed *target* (an address to which the rules translate connections).
+//! - [`MeshEvent::Drained`]: the replica's connections have had no recent traffic.
 //!
-//! The *adopted* rules are those that the previous agent process has left. The *forward rule* is
-//! the iptables rule that lets the mesh's traffic pass the engine's filter. The *generation* is the
-//! kernel's counter of changes to all nftables rules. A *dump* is one listing of conntrack entries.
-//! In a *handover*, a port passes between Swarm and the mesh during a migration.
+//! While an event is outstanding, the task polls conntrack, and a [`RemovalTracker`] decides from
+//! each *dump* (listing) of its entries. Both events also wait for the userspace data plane, which
+//! binds each single port and serves the connections that no rule matches.
 //!
-//! The [crate's documentation](crate#terms) defines *route table*, *target*, *deregistered*,
-//! *drain*, *range*, *split*, *direct ports* and *blocked*. A blocked *port* cannot be opened on
-//! this node. A blocked *peer* is a node whose direct ports do not accept this node's connections,
-//! for example because of a firewall.
+//! The task also repairs rules that another program has changed, deletes obsolete conntrack
+//! entries, and reports the *blocked* ports, which this node cannot open. After a restart, it
+//! briefly keeps the previous process's rules, the *adopted* ones.
 //!
 //! This module has the state and the event loop. `install` writes and repairs the rules, and
 //! `polling` sends the two events. `canary_traffic` and `unanswered` measure the connections.
@@ -59,7 +55,7 @@ const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time for which the previous agent process's rules are kept while waiting for a complete
 /// route table. See `Reconciler::must_keep_adopted`.
 pub const ADOPTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between reports of the traffic on ports that have a split.
+/// Interval between reports of the traffic on ports that have a canary release.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Rules left by the previous agent process. They stay installed until the route table is complete
@@ -117,10 +113,10 @@ pub struct Reconciler {
     /// The rules that this process wrote last.
     installed: Rules,
     adopted: Option<AdoptedRules>,
-    /// The nftables generation after this agent's last write. `None` if another program changed the
-    /// rules at the same time.
+    /// The kernel's counter of changes to all nftables rules, after this agent's last write. `None`
+    /// if another program changed the rules at the same time.
     generation: Option<u32>,
-    /// The mesh's rule is in its place in the `FORWARD` chain.
+    /// True if the `FORWARD` chain has the rule that lets the mesh's traffic pass Docker's filter.
     has_forward_rule: bool,
     /// The rules in the kernel may differ from `installed`.
     needs_rewrite: bool,
@@ -147,9 +143,9 @@ impl Reconciler {
         events: MeshEventSender,
         existing_rules: Option<Listing>,
     ) -> Self {
-        // The targets of the previous agent process's rules may no longer exist. The tracker
-        // records only that some target was removed, and then requires a dump before `Applied`. The
-        // cleaner records which ones.
+        // The targets of the previous process's rules may no longer exist, so treat them as
+        // removed. The tracker then requires a dump before `Applied`, and the cleaner examines
+        // their entries.
         //
         // With `DeleteAndWait`, a drain deletes the entries of ended connections, and waits until a
         // later dump no longer contains them.

@@ -1,4 +1,8 @@
-//! Generator of the nftables table `ip peer`, as a pure function of the route table.
+//! Generator of the nftables table `ip peer`, as a pure function of the *route table*, which lists
+//! the replicas behind each published port.
+//!
+//! A *target* is the address and port to which a rule translates a connection (DNAT). The *ingress
+//! network* is the built-in network between nodes, on which a replica has an *ingress address*.
 //!
 //! The table has one chain for each published port that the kernel forwards. It also connects the
 //! ingress network to the local replicas, and keeps everything else away from that network. It
@@ -7,12 +11,13 @@
 //!
 //! A range of ports has one chain too. It has no listener, so only the kernel forwards it.
 //!
-//! With *direct ports*, a connection to a remote replica goes to the same published port on that
-//! replica's node. That node recognizes the sender's address and selects one of its own replicas.
-//! A range never uses direct ports, because a program on that node may listen on one of its ports.
-//! Neither does UDP.
+//! With *direct ports*, a connection to a remote replica skips the ingress network, and goes to the
+//! same published port on that replica's node, a *direct peer*. That node recognizes the sender's
+//! address and selects one of its own replicas. A range never uses direct ports, because a program
+//! on that node may listen on one of its ports. Neither does UDP.
 //!
-//! During a canary release, a port's chain has one rule for each [`Group`] of replicas.
+//! During a canary release, a port has a *split*: its chain has one rule for each [`Group`] of
+//! replicas, the old revision's and the new one's.
 //!
 //! | Object | Purpose |
 //! |---|---|
@@ -26,12 +31,6 @@
 //! | `retry_refused` | Hide a refused connection from the client, which then retries |
 //! | `count_refused`, `count_unfinished` | Count the failures of a canary release |
 //! | `watch_connections`, `judge_connection` | Select the connections for `count_unfinished` |
-//!
-//! A *target* here is the address and port to which a rule translates a connection (DNAT). An
-//! *ingress address* is a replica's address on the ingress network.
-//!
-//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *ingress network*,
-//! *direct peer*, *range* and *split*.
 //!
 //! This module holds the data, [`Rules`]. `port_rule` decides how each port is forwarded, and
 //! `render` writes the script.

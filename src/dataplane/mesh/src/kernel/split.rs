@@ -1,7 +1,7 @@
 //! The groups of replicas of a port whose service has a canary release.
 //!
-//! The [crate's documentation](crate#terms) defines *canary release*, *stable*, *split*, *target*
-//! and *direct ports*.
+//! The *canary* group runs the new revision, and the *stable* group the old one. The port's *split*
+//! gives the canary group a percentage of the connections.
 
 use super::rules::dnat_target;
 use peer_model::ids::TaskId;
@@ -35,7 +35,7 @@ pub struct CounterNames {
 impl Group {
     /// Returns the groups that receive connections, in the order of their rules.
     ///
-    /// The targets never use direct ports. The receiving node would select a replica again, and
+    /// A target is never another node's published port. That node would select a replica again, and
     /// could not tell which group this node selected.
     pub fn from_split(split: &Split) -> Vec<Self> {
         let stable = Self::new(&split.stable, false);

@@ -9,13 +9,13 @@
 //!
 //! There are three kinds of deletion:
 //!
-//! - [`StaleEntryCleaner::delete_dead`] runs once for each route table. It covers the containers
-//!   that have just stopped and the nodes that have just gone down.
+//! - [`StaleEntryCleaner::delete_dead`] runs once for each new route table (the list of the
+//!   replicas behind each port). It covers the containers that have just stopped and the nodes that
+//!   have just gone down.
 //! - [`StaleEntryCleaner::delete_stale`] runs repeatedly. It covers the entries of removed targets
 //!   as their connections end, and those that become stuck on a node that is down.
-//! - [`StaleEntryCleaner::delete_private`] covers the ports that have become private.
-//!
-//! The [crate's documentation](crate#terms) defines *route table*, *flow*, *private* and *drain*.
+//! - [`StaleEntryCleaner::delete_private`] covers the ports that have become *private*: a `listen`
+//!   or `allow` option limits their clients, so the kernel no longer forwards them.
 
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};
@@ -68,7 +68,7 @@ impl StaleEntryCleaner {
         self.removed_targets.insert(target, Instant::now());
     }
 
-    /// Returns true if the last scan left UDP flows to removed targets.
+    /// Returns true if the last scan left UDP flows (one client's traffic each) to removed targets.
     ///
     /// Each must be deleted as soon as it is idle, before its replica is stopped for being idle.
     /// Otherwise, the next client with the same source port would be sent to the stopped replica.

@@ -1,7 +1,8 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 //!
-//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *routable*, *target*,
-//! *deregistered*, *direct ports*, *range* and *blocked*.
+//! A *backend* is a replica behind a published port, and a rule's *targets* are the addresses to
+//! which it sends connections. A replica is *routable* while it may get new connections. After that
+//! it is *deregistered*, and is shown as draining until its connections have ended.
 
 use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};
@@ -24,7 +25,8 @@ struct ConnectionCounts {
 /// conntrack lists them.
 #[derive(Clone, Copy)]
 enum Forwarding {
-    /// A rule sends them to the direct port on the backend's node, which selects the replica.
+    /// A rule sends them to the same published port on the backend's node, which selects the
+    /// replica.
     Direct(SocketAddrV4),
     /// A rule translates them to the backend's own address.
     Dnat(SocketAddrV4),
@@ -67,7 +69,7 @@ impl Forwarding {
 /// deregistered replicas without connections from `backends_by_port`.
 ///
 /// `rules` has the targets of each port's installed rules. `blocked_ranges` has the reason for each
-/// blocked range.
+/// range of ports that this node cannot forward.
 pub fn merge(
     mut view: MeshView,
     backends_by_port: &mut BackendsByPort,

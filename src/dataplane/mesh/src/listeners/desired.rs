@@ -1,6 +1,7 @@
 //! The addresses on which each port should have a socket.
 //!
-//! The [crate's documentation](crate#terms) defines *route table* and *range*.
+//! A long range of ports gets none, because only the kernel forwards it. A port's `listen` option
+//! restricts it to some of the machine's addresses.
 
 use super::socket_set::Addresses;
 use crate::https;

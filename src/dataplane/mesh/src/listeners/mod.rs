@@ -1,15 +1,16 @@
-//! The task that applies route tables, and opens and closes the sockets of published ports and of
-//! the edge.
+//! The task that opens and closes the sockets of published ports and of the *edge*, the proxy for
+//! HTTP routes on the HTTP and HTTPS ports.
+//!
+//! For each new *route table* (the replicas behind each port), it switches the routing, and then
+//! updates the sockets. It reports the table as applied once the connections that were routed with
+//! earlier tables have connected.
 //!
 //! [`desired_sockets`] computes where each port should listen, and `socket_set` opens those
 //! sockets. `accept` serves them, and passes each connection to its proxy. `problems` reports the
 //! ports that clients cannot reach.
 //!
-//! The *edge* serves the HTTP routes, on the HTTP and HTTPS ports. An *inherited* socket comes from
-//! the previous agent process. An address is *taken* if another program listens on it.
-//!
-//! The [crate's documentation](crate#terms) defines *route table*, *range*, *private* and
-//! *blocked*.
+//! An *inherited* socket comes from the previous agent process. A port is *blocked* if this node
+//! cannot open it.
 
 mod accept;
 mod desired;

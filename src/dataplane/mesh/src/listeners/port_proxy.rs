@@ -1,8 +1,7 @@
 //! The choice of the proxy that serves the connections of a TCP port.
 //!
-//! A socket outlasts the route table that opened it, so the choice is made for each connection.
-//!
-//! The [crate's documentation](crate#terms) defines *route table* and *HTTP-aware*.
+//! A port's options can change while its socket stays open, so the choice is made for each
+//! connection.
 
 use crate::connection_limits::{ConnectionPermits, Shortage};
 use crate::http::{self, ClientInfo, ClientStream, PortBudget, ProxyContext, RawStream};
@@ -30,9 +29,9 @@ pub struct Client {
 enum PortMode {
     /// A published port that copies bytes.
     Tcp,
-    /// An HTTP-aware published port.
+    /// A published port that balances each HTTP request.
     Http,
-    /// A port of the edge.
+    /// The HTTP or HTTPS port, which serves the routes.
     Routes(Entrance),
 }
 

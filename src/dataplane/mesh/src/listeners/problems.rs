@@ -1,6 +1,8 @@
 //! Detection and reporting of the ports that some or all clients cannot reach.
 //!
-//! The [parent module](super) defines *edge* and *taken*.
+//! An address of a port is *taken* if another program listens there. The ports of the *edge*, the
+//! proxy for HTTP routes, have a report of their own. After a migration, a UDP port also has a
+//! problem while its clients' conntrack entries (*flows*) still lead to Swarm.
 
 use super::socket_set::Addresses;
 use super::{Listeners, Ranges};

@@ -1,4 +1,5 @@
-//! Admission of the connections that workers relay to this node's edge.
+//! Admission of the HTTPS connections that worker nodes relay to this node, because they have no
+//! key for the host.
 
 use super::accept::Server;
 use crate::connection_limits::{ConnectionLimits, Shortage};

@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - An inherited socket serves no client before a route table has confirmed it.
+//! - An inherited socket serves no client until the agent's current list of ports includes it.
 //! - The network daemon learns of a closed socket before this module binds a new one.
 //! - Dropping the set leaves the daemon's copies open, for the next agent.
 
@@ -239,7 +239,8 @@ impl SocketSet {
         self.holder.send_replace(shared);
     }
 
-    /// Adds the missing sockets of a port without `listen`. Returns the same as [`open_split`].
+    /// Adds the missing sockets of a port that has no `listen` option to select its addresses.
+    /// Returns the same as [`open_split`].
     ///
     /// A split port never returns to the wildcard address. That would keep the other program from
     /// restarting.
@@ -278,8 +279,8 @@ impl SocketSet {
         error.kind() == io::ErrorKind::AddrInUse
     }
 
-    /// Adds the missing sockets of a port with `listen`. Returns the addresses that another program
-    /// has.
+    /// Adds the missing sockets of a port whose `listen` option selects `ips`. Returns the
+    /// addresses that another program has.
     async fn open_private(
         &self,
         port: Port,

@@ -1,7 +1,5 @@
 //! The state of the ports' sockets, which the listeners record for the kernel data plane and for
 //! the view.
-//!
-//! The [crate's documentation](crate#terms) defines *private*.
 
 use super::RoutingState;
 use peer_routing::Port;
@@ -14,7 +12,7 @@ impl RoutingState {
         self.lock().blocked = blocked;
     }
 
-    /// Replaces the private ports whose `listen` matches no address. Returns true if they changed.
+    /// Replaces the ports whose `listen` option matches no address. Returns true if they changed.
     pub fn set_unmatched(&self, ports: &BTreeSet<Port>) -> bool {
         let previous = std::mem::replace(&mut self.lock().unmatched, ports.clone());
         previous != *ports

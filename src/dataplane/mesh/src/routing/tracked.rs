@@ -1,7 +1,8 @@
 //! Connections and requests that count as open on their replica.
 //!
-//! The [crate's documentation](crate#terms) defines *deregistered*, *drain*, *tunnel* and
-//! *frontend*.
+//! A replica that has left the route table *drains*: it is stopped only once its connections are
+//! closed or idle. A connection is also counted for its *frontend*, the published port or HTTP
+//! route destination through which it came.
 
 use super::{DRAIN_IDLE_TIME, PortCounters, RoutingState, is_routable};
 use peer_model::ids::TaskId;
@@ -104,7 +105,7 @@ impl Drop for TrackedConnection {
         };
         replica.open = replica.open.saturating_sub(1);
 
-        // A deregistered replica is remembered only until its last connection ends.
+        // A replica that has left the table is remembered only until its last connection ends.
         if replica.open == 0 && !is_routable(&inner.table, *frontend, self.task) {
             inner.replicas.remove(&key);
         }

@@ -1,6 +1,7 @@
 //! Futures that complete when a later route table requires a connection to end.
 //!
-//! The [crate's documentation](crate#terms) defines *route table*, *backend* and *target*.
+//! The *route table* lists the replicas (*backends*) of each port, the nodes that are down, and the
+//! clients that each port admits. A *target* is a port inside a container.
 
 use super::RoutingState;
 use peer_model::ids::TaskId;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// One attempt to forward an HTTP request. It is counted at most once, and it does nothing on a
-/// port without a split.
+/// port without a canary release.
 ///
 /// An attempt that is dropped, because its client has given up, counts as unfinished. The time that
 /// the client takes for its body is not counted.

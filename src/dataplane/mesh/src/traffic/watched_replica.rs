@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// replica has reset it or has sent nothing.
 pub struct WatchedReplica<S> {
     stream: S,
-    /// `None` on a port without a split.
+    /// `None` on a port without a canary release.
     counters: Option<Arc<TaskCounters>>,
     has_responded: bool,
     was_reset: bool,

@@ -1,6 +1,8 @@
-//! The task of one UDP flow, which selects a replica and relays the datagrams in both directions.
+//! The task of one UDP *flow*, the traffic of one client. It selects a replica and relays the
+//! datagrams in both directions.
 //!
-//! The [crate's documentation](crate#terms) defines *flow*, *backend*, *deregistered* and *tunnel*.
+//! A replica on another node is reached through a *tunnel*, a QUIC stream to that node's agent. If
+//! the replica is *deregistered* (gets no new traffic), the flow ends as soon as it is idle.
 
 use super::FlowKey;
 use super::limits::{FlowSlot, QueuedDatagram};

@@ -1,6 +1,7 @@
 //! The result of routing, as the layers that forward a request see it.
 //!
-//! The [crate's documentation](crate#terms) defines *frontend*.
+//! A *frontend* is the key under which the route table lists replicas: a published port, or the
+//! destination of HTTP routes.
 
 use crate::routing::RoutingState;
 use peer_routing::Frontend;

@@ -1,6 +1,8 @@
 //! The last layer, which sends a request to the selected replica.
 //!
-//! The [crate's documentation](crate#terms) defines *tunnel* and *route table*.
+//! It takes a pooled connection or opens one, directly or through a *tunnel* (a QUIC stream to the
+//! replica's node). It then waits for the head of the response, and classifies a failure so that
+//! the retry layer can decide whether to try again.
 
 use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure, ResponseHead};
 use crate::http::headers::authenticates_connection;

@@ -1,4 +1,4 @@
-//! The layers that only an HTTP-aware published port has.
+//! The layers that only a published HTTP port has, and a route does not.
 
 use super::Destination;
 use crate::http::reply::ErrorSubject;

@@ -1,4 +1,4 @@
-//! The requests of one connection that wait for their turn while the port is under pressure.
+//! The requests of one connection that wait for their turn while the port is short of memory.
 //!
 //! A browser sends dozens of requests at once, and does not retry a 503. A waiting request has no
 //! connection to a replica and no response, so it holds little. All of them are refused when the

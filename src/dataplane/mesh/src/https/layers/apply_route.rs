@@ -1,6 +1,6 @@
 //! The layer that carries out the [`Action`] of a request's route.
 //!
-//! The [crate's documentation](crate#terms) defines *frontend*.
+//! A route's *frontend* is the key under which the route table lists its replicas.
 
 use crate::http::layers::Destination;
 use crate::http::{Exchange, ProxyResult, Service, reply};

@@ -1,4 +1,4 @@
-//! The layers that only the edge has. [`crate::stack`] shows their order.
+//! The layers that only the requests to HTTP routes pass. [`crate::stack`] shows their order.
 
 mod apply_route;
 mod count_response;

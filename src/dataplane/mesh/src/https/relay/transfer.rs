@@ -1,7 +1,8 @@
 //! The worker's copy of a relayed connection's bytes, between the client and the full node.
 //!
-//! The *server* is the full node. The *upload* goes from the client to the server, and the
-//! *download* goes back.
+//! A worker node relays a TLS connection if it has no key for the host. The *server* is the full
+//! node, which has the key. The *upload* goes from the client to the server, and the *download*
+//! goes back.
 
 use crate::copy::ABORT_TIMEOUT;
 use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};

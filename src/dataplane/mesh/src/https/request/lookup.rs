@@ -1,5 +1,7 @@
-//! The rules that decide the [`Action`] for one request. The [parent module](super) lists them in
-//! order.
+//! The rules that decide the [`Action`] for one request.
+//!
+//! The first rule that applies decides. Invalid requests are refused first. ACME challenges come
+//! next, because they must succeed whatever the route does. Then the route redirects or forwards.
 
 use super::host::{covers, has_two_hosts};
 use super::{Action, EdgeClient, Forward, HEALTH_PATH, Refusal};
@@ -26,7 +28,8 @@ pub(super) struct Lookup<'a, B> {
     pub(super) host: &'a str,
     /// The port that the request names after its host.
     pub(super) port: Option<u16>,
-    /// Whether the client has used TLS, if a trusted proxy reports it.
+    /// Whether the client has used TLS to a trusted proxy in front of this node. `None` if no such
+    /// proxy reports it.
     pub(super) reported_tls: Option<bool>,
     /// The route, once it is found.
     pub(super) route: Option<&'a Arc<ActiveRoute>>,

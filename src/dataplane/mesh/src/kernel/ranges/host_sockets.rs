@@ -1,6 +1,6 @@
 //! The sockets of other programs inside a range of published ports, as listed in `/proc/net`.
 //!
-//! The [crate's documentation](crate#terms) defines *range*.
+//! The mesh binds no socket for such a range, so no failed bind would reveal these programs.
 
 use peer_model::spec::Protocol;
 use peer_routing::Port;

@@ -1,6 +1,12 @@
-//! Installation of the rules for the current route table, and their periodic repair.
+//! Installation of the nftables rules for the current route table (the replicas behind each port),
+//! and their periodic repair.
 //!
-//! The [parent module](super) defines *adopted*, *forward rule*, *generation* and *handover*.
+//! After a restart, the previous process's rules, the *adopted* ones, stay until the route table
+//! looks complete. A change by another program shows in the *generation*, the kernel's counter of
+//! changes to all nftables rules. The mesh also needs the *forward rule* in iptables, which lets
+//! its traffic pass Docker's filter.
+//!
+//! An installation ends by deleting the conntrack entries that would bypass the new rules.
 
 use super::Reconciler;
 use crate::kernel::error::SyncError;
@@ -18,9 +24,9 @@ const FORWARD_RULE_CHECK_TICKS: u32 = 5;
 /// All entries are scanned for stale targets once per this many rule checks. The other checks scan
 /// only recently removed targets and nodes that are down.
 const FULL_SCAN_TICKS: u32 = 15;
-/// Maximum number of deregistered replicas that are remembered per port, so that the mesh's status
-/// can show their connections. Reading the status forgets those that have none. Above this limit,
-/// those with the lowest task ids are forgotten.
+/// Maximum number of deregistered (no longer routed) replicas that are remembered per port, so that
+/// the mesh's status can show their connections. Reading the status forgets those that have none.
+/// Above this limit, those with the lowest task ids are forgotten.
 const MAX_DEREGISTERED_PER_PORT: usize = 64;
 
 impl Reconciler {
@@ -67,7 +73,7 @@ impl Reconciler {
             self.tracker.add_version(self.version, Instant::now());
         }
 
-        // The rules decide whether a port in a handover is blocked.
+        // The rules decide whether a port that is migrating from or to Swarm counts as blocked.
         self.report_blocked_ports().await;
     }
 
@@ -119,8 +125,8 @@ impl Reconciler {
     }
 
     /// Calls [`FirewallWatch::refresh`](crate::kernel::gate::FirewallWatch::refresh) if any port is
-    /// published. With `checks_legacy`, it also
-    /// looks for changes by iptables-legacy, which do not show in the generation.
+    /// published. With `checks_legacy`, it also looks for changes by iptables-legacy, which do not
+    /// show in the generation.
     async fn refresh_firewall(&mut self, checks_legacy: bool) {
         if self.table.ports.is_empty() && self.table.host_mode_ports.is_empty() {
             self.firewall.reset();
@@ -226,7 +232,8 @@ impl Reconciler {
         }
     }
 
-    /// Ends the connections that earlier rules have forwarded from ports that are now private.
+    /// Ends the connections that earlier rules have forwarded from ports that now have a `listen`
+    /// or `allow` option.
     fn delete_private_entries(&mut self) {
         // A rule that is still installed would create new entries.
         if self.adopted.is_some() || self.needs_rewrite {

@@ -1,8 +1,8 @@
 //! The reconciler's handling of connection attempts that get no response.
 //!
-//! Such an attempt is counted if its port has a split. If it went to a direct port, that port is
-//! probed, and a peer that blocks it is then reached through the ingress network. The [crate's
-//! documentation](crate#terms) defines *split* and *direct ports*.
+//! Such an attempt counts as a failure if its port has a canary release. If it went to a *direct
+//! port* (the same published port on another node), that port is probed. A node whose firewall
+//! blocks it is then reached through the ingress network, the built-in network between nodes.
 
 use super::Reconciler;
 use crate::kernel::rules;
@@ -16,8 +16,8 @@ use std::net::SocketAddrV4;
 use tokio::time::Instant;
 
 impl Reconciler {
-    /// Counts the unanswered connection attempts on ports that have a split. Starts probes of the
-    /// direct ports that have such attempts or were blocked.
+    /// Counts the unanswered connection attempts on ports that have a canary release. Starts probes
+    /// of the direct ports that have such attempts or were blocked.
     pub(super) fn check_unanswered_attempts(&mut self) {
         // The steps below must run even without a dump. The empty list makes them forget the
         // attempts and ports of earlier calls.

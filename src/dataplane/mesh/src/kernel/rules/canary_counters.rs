@@ -1,8 +1,8 @@
 //! The counters with which the kernel measures a canary release, and the chains that update them.
 //!
 //! Each TCP [`Group`](crate::kernel::split::Group) has three counters: attempts, refusals and
-//! unfinished connections. The port's
-//! own chain counts the attempts. [`crate::kernel::canary`] reads the counters.
+//! unfinished connections. The port's own chain counts the attempts. [`crate::kernel::canary`]
+//! reads the counters.
 
 use super::syntax::{comma_separated, write_chain};
 use super::{CountedGroup, Rules};

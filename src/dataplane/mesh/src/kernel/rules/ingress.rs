@@ -1,7 +1,9 @@
 //! The chains that connect the ingress network to the local replicas, and keep all other traffic
 //! away from it.
 //!
-//! The [parent module](super) lists the objects of the table, and defines the terms.
+//! The *ingress network* is the built-in network that carries published ports between nodes. Other
+//! nodes send to a replica's *ingress address* on it. The container does not have that address, so
+//! these chains translate it to the container's own.
 
 use super::syntax::{
     comma_separated, format_port, format_target, from_container_bridges, has_mark, match_range,

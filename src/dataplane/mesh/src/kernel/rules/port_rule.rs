@@ -1,8 +1,11 @@
 //! The rule of one published port: whether the kernel forwards the port, and to which targets.
 //!
-//! A port without a rule is served by the userspace listener. The [parent module](super) defines
-//! *target* and *direct ports*, and the [crate's documentation](crate#terms) defines *backend*,
-//! *range* and *split*.
+//! A *target* is the address to which a connection is translated in order to reach a *backend* (a
+//! replica). For a backend on a *direct peer*, it is the same published port on that node. During a
+//! canary release, a *split* divides the connections between two groups of backends.
+//!
+//! A single port without a rule is served by the userspace listener. A *range* of ports has no
+//! listener, so it gets a rule even if the kernel cannot reach every backend.
 
 use crate::kernel::split::Group;
 use peer_model::spec::{PortOptions, Protocol};
