@@ -1,9 +1,8 @@
 //! Interface between the executor and a container engine: operations and events as plain data.
 //!
-//! The drivers that execute the operations are in `peer-engine`.
-//!
-//! The [crate's documentation](crate#terms) defines *executor*, *engine*, *attempt* and *cluster
-//! network*.
+//! The *executor* is the state machine that decides how to run a node's tasks. The drivers that
+//! execute its operations on an engine, such as Docker, are in `peer-engine`. Each successive
+//! container of a task is an *attempt*.
 
 mod observed;
 mod plan;

@@ -4,12 +4,8 @@
 //! node (`netsim/src/invariants`): the simulator, and the *lab*, which runs real agents and engines
 //! in network namespaces.
 //!
-//! Codes such as P3 are the ids under which those checks report a violation. The letter names a
-//! group: L is the lease, P the placement and status of tasks, and U updates.
+//! A code such as P3 is the id under which those tests report a violation.
 //! `docs/internals/invariants.md` lists all of them.
-//!
-//! The [crate's documentation](crate#terms) defines *voter*, *attempt*, *slot*, *revision*,
-//! *rollout* and *canary release*.
 
 use crate::canary::Canary;
 use crate::ids::NodeId;
@@ -17,14 +13,14 @@ use crate::services::rollout::{Rollout, RolloutState};
 use crate::tasks::{Task, TaskPhase, TaskStatus};
 use std::collections::BTreeSet;
 
-/// Checks P3: a task's status never moves backward. The attempt increases, or the attempt stays the
-/// same and the phase does not decrease.
+/// Checks that a task's status never moves backward (P3). The attempt, which counts restarts,
+/// increases. Or it stays the same, and the phase does not decrease.
 pub fn status_moves_forward(old: &TaskStatus, new: &TaskStatus) -> bool {
     (new.attempt, new.phase) >= (old.attempt, old.phase)
 }
 
-/// Checks L6: every majority of voter set `a` shares a node with every majority of voter set `b`.
-/// This prevents two leaders from acting at the same time under two consecutive voter sets.
+/// Checks that every majority of voter set `a` shares a node with every majority of voter set `b`
+/// (L6). This prevents two leaders from acting at the same time under two consecutive voter sets.
 pub fn majorities_intersect(a: &BTreeSet<NodeId>, b: &BTreeSet<NodeId>) -> bool {
     let shared = a.intersection(b).count();
 
@@ -58,7 +54,7 @@ pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
     is_same_task && keeps_node && old.desired <= new.desired
 }
 
-/// Checks U3 for a leader's update of a rollout.
+/// Checks a leader's change to a rollout, the record of a service's rolling update (U3).
 ///
 /// - A completed or paused rollout keeps its state. Only an operator ends a pause, by starting a
 ///   new rollout.

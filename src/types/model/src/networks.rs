@@ -1,4 +1,8 @@
-//! Records and settings of the cluster network.
+//! Records and settings of the cluster network, which connects the containers of all nodes.
+//!
+//! On each node, a network is a bridge. The node's *router*, a network namespace, connects those
+//! bridges to other nodes. A *standalone container* is one that is not a task. It gets its address
+//! from a *block*: a small part of the subnet that one node may use without the leader.
 //!
 //! Operators create networks, which are [`Object`]s, and set the [`NetworkSettings`]. The leader
 //! allocates a [`Subnet`] to each network, [`VirtualIps`] to each service, [`NodeBlocks`] to each
@@ -6,13 +10,6 @@
 //! [`Attachments`].
 //!
 //! The cluster network carries IPv4 only.
-//!
-//! A *block* is a small part of a subnet that one node may use without the leader. A *standalone
-//! container* is one that is not a task. With *direct ports*, nodes forward published ports to each
-//! other's own addresses.
-//!
-//! The [crate's documentation](crate#terms) defines *cluster network*, *router* and *ingress
-//! network*.
 //!
 //! [`Object`]: crate::secrets::Object
 //! [`Task::addresses`]: crate::tasks::Task::addresses

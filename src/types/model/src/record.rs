@@ -15,15 +15,14 @@
 //! *tombstone* marks a key as deleted.
 //!
 //! - A key of a *node* gets its values only from that node, with the current time and no term.
-//! - A key of the *leader* is written under its term, so a later leader's version wins.
+//! - A key of the *leader* is written under its term (the number of its election), so a later
+//!   leader's version wins.
 //! - The remaining keys are unique and their records are immutable, so any node may write them.
 //!
-//! # Other terms
+//! # Logs
 //!
-//! In this module, a *log* is the sequence of merged records that one run of an agent, or
-//! *generation*, has written. Cluster keys and join tokens have generations too, which count their
-//! rotations. The [crate's documentation](crate#terms) defines *leader*, *founder*, *full node*,
-//! *provisional task*, *binding*, *admission* and *cluster key*.
+//! The merged records that one run of an agent has written form a numbered sequence, its *log*.
+//! That is not the command log. The run is called a *generation*.
 //!
 //! [`Writer`]: crate::wire::envelope::Writer
 
@@ -71,8 +70,8 @@ impl Record {
         known + unknown
     }
 
-    /// Returns true if this is a provisional task as its own node wrote it. Such a record has no
-    /// term, so every write of a leader replaces it.
+    /// Returns true if this is a task that a node started for itself while there was no leader, as
+    /// that node wrote it. Such a record has no term, so every write of a leader replaces it.
     pub fn is_provisional_task(&self) -> bool {
         let Some(Value::Task(task)) = &self.value else {
             return false;

@@ -1,13 +1,11 @@
-//! Tasks and their status. A task fills one slot of a service on one node.
+//! Tasks and their status. A task runs one revision (version of the spec) of a service on one node.
+//! It fills a *slot*, which is one replica's position in the service.
 //!
 //! This follows Swarm's task model (moby/swarmkit, `design/task_model.md`): the desired state and
 //! the observed state are separate, and both only move forward.
 //!
-//! There is one difference. A node restarts a crashed task without the leader, so a task has
-//! *attempts*. Statuses are ordered by attempt, then by phase.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *provisional
-//! task*, *at-most-once*, *deregister* and *ingress network*.
+//! There is one difference. A node restarts a crashed task without the leader, and each of those
+//! containers is an *attempt* of the same task. Statuses are ordered by attempt, then by phase.
 
 mod status;
 
@@ -42,7 +40,7 @@ pub enum DesiredState {
     Ready,
     /// Run the container.
     Running,
-    /// Deregister the task from routing, then stop it.
+    /// Remove the task from every node's routing, then stop it.
     Shutdown,
     /// Stop the task, then delete its records.
     Remove,
@@ -70,7 +68,8 @@ impl DesiredState {
     }
 }
 
-/// A task assignment. The leader writes it, except for the first version of a provisional task.
+/// A task assignment. The leader writes it, except for the first version of a task that a node has
+/// created for itself (`is_provisional`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     /// The task's id.
@@ -91,7 +90,8 @@ pub struct Task {
     pub updated: WallTime,
     /// The task in the same slot that this task replaces.
     pub replaces: Option<TaskId>,
-    /// True if a rollout created the task. Its failures then count for that rollout.
+    /// True if a rollout (an update or a rollback) created the task. Its failures then count for
+    /// that rollout.
     pub in_rollout: bool,
     /// True if the task's own node created it while there was no leader. The next leader clears the
     /// flag or stops the task.
@@ -99,7 +99,8 @@ pub struct Task {
     /// True if the task was created for a canary release. The promotion clears the flag.
     pub is_canary: bool,
     /// True if the task must leave its node, and its restart policy allows no replacement. It is
-    /// deregistered and stopped, and then fails with `message`. It stays live, to keep its slot.
+    /// removed from routing and stopped, and then fails with `message`. It stays live, to keep its
+    /// slot.
     pub is_evicted: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,

@@ -1,6 +1,6 @@
-//! The cluster-wide settings of the edge.
+//! The cluster-wide settings of the *edge*: every node's HTTP and HTTPS listeners.
 //!
-//! The [crate's documentation](crate#terms) defines *edge* and *route*.
+//! A *route* sends the HTTP requests for a host and a path to a service.
 
 use crate::limits::MAX_TRUSTED_PROXIES;
 pub use ipnet::IpNet;

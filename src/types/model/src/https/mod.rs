@@ -1,4 +1,5 @@
-//! The certificates of routes, and the state of their orders at an ACME certificate authority (CA).
+//! The certificates of HTTPS routes, and the state of their orders at an ACME certificate authority
+//! (CA).
 //!
 //! An operator *adds* a certificate under a name. The CA *issues* one for a single host. The leader
 //! decides when to order, and commits an *attempt* before its agent contacts the CA. The part of
@@ -11,8 +12,6 @@
 //! Every private key has the number of the *key generation* in which it was created. A generation
 //! ends when a node loses the right to hold such keys. A key from an earlier generation is
 //! *exposed*: a machine that is no longer trusted may have a copy.
-//!
-//! The [crate's documentation](crate#terms) defines *leader*, *term*, *sealed* and *worker*.
 
 mod certificate;
 pub mod edge;

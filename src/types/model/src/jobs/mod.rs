@@ -8,8 +8,9 @@
 //! An *instant* is a time at which a schedule is due. One that is skipped or missed gets an entry
 //! among the runs too, although nothing runs.
 //!
-//! A task's record spreads by gossip, so a new leader can lack it. This record is in the command
-//! log, which every leader has. A task therefore starts only after its [`StartGrant`] is committed.
+//! A new leader must know which tasks may have started. It can lack a task's record, which spreads
+//! by gossip, but it always has the record of the runs, which is in the command log. A task
+//! therefore starts only after its permission, a [`StartGrant`], is committed to that record.
 //!
 //! # Invariants
 //!

@@ -1,6 +1,8 @@
 //! One run of a job: its cause, the tasks that may start, and its result.
 //!
-//! The parent module defines *instant*, *active* and *owns*.
+//! A job's runs execute one at a time, and the first unfinished one is *active*. An *instant* is a
+//! time at which the job's schedule is due. If the job runs a pre-start hook or a one-off command
+//! for a service, that service is its *owner*.
 
 use crate::ids::{NodeId, TaskId};
 use crate::record::RevisionId;
@@ -147,13 +149,13 @@ impl Run {
         task.run == Some(self.number) && task.revision == self.revision
     }
 
-    /// Returns the grant of a slot.
+    /// Returns the permission to start for the task in `slot`, or `None` if the slot has none.
     pub fn grant_of(&self, slot: Slot) -> Option<&StartGrant> {
         let index = self.grants.binary_search_by_key(&slot, |grant| grant.slot);
         self.grants.get(index.ok()?)
     }
 
-    /// Adds a grant, which replaces an earlier one of its slot.
+    /// Permits a task to start. This replaces an earlier permission for the same slot.
     pub fn add_grant(&mut self, grant: StartGrant) {
         match self
             .grants

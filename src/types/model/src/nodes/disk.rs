@@ -1,10 +1,10 @@
 //! Free space on the engine's file system, and the thresholds of image cleanup and disk pressure.
 //!
-//! Each threshold is a fraction of the file system with an upper limit. The fraction suits a small
-//! disk. The limit keeps a large disk in use while it has room for several images.
-//!
 //! A node is under *disk pressure* while that file system is nearly full. It keeps its tasks, but
 //! gets no new ones.
+//!
+//! Each threshold is a fraction of the file system with an upper limit. The fraction suits a small
+//! disk. The limit keeps a large disk in use while it has room for several images.
 
 use crate::units::format_size;
 use serde::{Deserialize, Serialize};

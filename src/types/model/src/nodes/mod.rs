@@ -1,7 +1,4 @@
 //! Node records: the description that a node publishes, and the spec that operators set.
-//!
-//! The [crate's documentation](crate#terms) defines *agent*, *engine*, *admission*, *routing mesh*
-//! and *cluster network*.
 
 pub mod disk;
 pub mod generic_resources;
@@ -57,17 +54,18 @@ pub struct NodeDescription {
     pub boot_id: u64,
     /// When the node joined the cluster.
     pub joined: WallTime,
-    /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
-    /// these ports is degraded on this node.
+    /// Published ports that this node could not open, each with the reason. Ingress on these ports
+    /// is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
-    /// The latest restriction of each service that the mesh has applied. Without it, the service's
-    /// ports may still be open on this node, even while its agent is not running.
+    /// For each service, the latest change that closed or restricted a published port and that this
+    /// node has applied. Without an entry, the service's ports may still be open on this node, even
+    /// while its agent is not running.
     pub restrictions: BTreeMap<ServiceId, RestrictionId>,
     /// The problems that only this node can see, errors first.
     pub problems: Vec<NodeProblem>,
     /// Whether the node takes part in the cluster network.
     pub network: NetworkSupport,
-    /// The node's current signing key. It replaces the key in the node's admission.
+    /// The node's current signing key. It replaces the key with which the node joined.
     pub signing_key: PublicKey,
     /// The node's current encryption key, or `None` if it still has its first one.
     pub encryption_key: Option<PublicKey>,

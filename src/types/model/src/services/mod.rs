@@ -1,11 +1,10 @@
 //! Records for services and their revisions.
 //!
-//! The parsed form of a revision is [`crate::spec::ServiceSpec`].
+//! A *revision* is one immutable version of a service's spec. Its parsed form is
+//! [`crate::spec::ServiceSpec`].
 //!
 //! Every rollback is a write of the [`Service`]. An *automatic rollback* is one that the leader
 //! commits after an update has failed. It also stores a [`Rejection`].
-//!
-//! The [crate's documentation](crate#terms) defines *revision*, *rollout* and *sealed*.
 
 pub mod progress;
 pub mod rebalance;
@@ -58,7 +57,7 @@ pub struct Service {
     /// After a restore from a backup, the slots that must not run again.
     #[serde(default)]
     pub restored_run: Option<RestoredRun>,
-    /// The latest restriction of the ports.
+    /// The latest change that removed a published port or restricted access to one.
     #[serde(default)]
     pub restriction: Option<Restriction>,
     /// For the job of a pre-start hook or of a one-off command, the service that it belongs to. Such
@@ -254,7 +253,7 @@ pub struct Revision {
     /// Docker's `ServiceSpec` as JSON. If `env` is set, the environment is replaced by a
     /// placeholder.
     pub spec_json: String,
-    /// The container's environment as a JSON array, or `None` if it is empty.
+    /// The container's environment as an encrypted JSON array, or `None` if it is empty.
     pub env: Option<Sealed>,
     /// The request's `X-Registry-Auth` header (base64 JSON), used to pull the image. It can be
     /// refreshed without a new revision. It is never displayed or logged.

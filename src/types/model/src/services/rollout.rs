@@ -1,12 +1,11 @@
-//! The replicated progress of a rolling update.
+//! The replicated progress of a *rollout*: the replacement of a service's tasks with those of
+//! another revision (version of its spec).
 //!
 //! Because it is a record, a new leader continues an update where the previous leader stopped.
 //!
-//! A canary release is *rejected* if it is rolled back, and *superseded* if another update replaces
-//! it.
-//!
-//! The [crate's documentation](crate#terms) defines *rollout*, *revision*, *slot* and *canary
-//! release*.
+//! A rollout may begin with a *canary release*, in which the new revision gets a share of the
+//! traffic in steps. That release is *rejected* if it is rolled back, and *superseded* if another
+//! update replaces it.
 
 use crate::canary::{Canary, CanaryPhase};
 use crate::ids::{ServiceId, TaskId};

@@ -2,13 +2,12 @@
 //! `peer.stop-after-disconnect=30s`.
 //!
 //! A task of such a service stops itself after the given time without contact with the leader. No
-//! other task takes its slot before then. The setting is a label because Docker's spec has no field
+//! other task replaces it before then. The setting is a label because Docker's spec has no field
 //! for it. It is part of the container spec, so changing it replaces the tasks.
 //!
-//! The only writer of a volume on a server is at-most-once without the label. Its replacement could
-//! otherwise write to the volume while it still runs behind a partition.
-//!
-//! The [crate's documentation](crate#terms) defines *slot* and *leader*.
+//! A service is also at-most-once without the label if each replica is the only writer of a volume
+//! that every node can reach, such as an NFS share. A task that is cut off by a partition and its
+//! replacement could otherwise both write to that volume.
 
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
@@ -57,8 +56,8 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisc
     Ok(timeout)
 }
 
-/// Returns the timeout of an at-most-once service. Fails if the spec has the label and also uses
-/// start-first, which would run two tasks in one slot.
+/// Returns the timeout of an at-most-once service, or `None` for any other service. Fails if the
+/// spec has the label and also uses start-first, which would run two tasks in one slot.
 pub(super) fn stop_after_disconnect(
     root: &JsonCursor<'_>,
     spec: &ServiceSpec,

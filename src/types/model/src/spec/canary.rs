@@ -1,13 +1,12 @@
 //! The policy of canary releases, which service labels store.
 //!
-//! The policy is not part of the task template, so changing it replaces no task.
+//! A canary release runs a service's new revision (version of its spec) beside the *stable* one
+//! that it would replace. The policy is not part of the task template, so changing it replaces no
+//! task.
 //!
 //! A release has *steps*, each with a higher share of the traffic. The *analysis* compares the
 //! errors and the latency of the two revisions. A *blue-green* release has one step without
 //! traffic, which an operator ends.
-//!
-//! The [crate's documentation](crate#terms) defines *canary release*, *revision*, *stable*, *slot*
-//! and *at-most-once*.
 
 mod obstacles;
 mod steps;
@@ -73,8 +72,8 @@ impl Default for Thresholds {
     }
 }
 
-/// Returns the policy of a spec, and adds warnings about it. Fails if the labels are invalid, or if
-/// the service cannot have a policy.
+/// Returns the policy of a spec, if it has one, and adds warnings about it. Fails if the labels are
+/// invalid, or if the service cannot have a policy.
 pub(super) fn parse_policy(
     spec: &ServiceSpec,
     warnings: &mut Vec<Warning>,

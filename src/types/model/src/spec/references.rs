@@ -1,6 +1,7 @@
 //! Parser for a task's references to secrets, configs and networks.
 //!
-//! A fault that does not prevent storing the spec goes to the [`Findings`].
+//! A fault that does not prevent storing the spec is not returned as an error. It is added to the
+//! [`Findings`], and becomes a warning.
 
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};

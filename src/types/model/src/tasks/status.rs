@@ -20,8 +20,9 @@ pub struct TaskStatus {
     pub node: NodeId,
     /// Attempt number. It starts at 0 and increases with each local restart.
     pub attempt: u32,
-    /// How many of those restarts followed an outage of the engine or the machine, or the
-    /// expiry of a run permit. They do not count toward the restart policy's limit.
+    /// How many of those restarts followed an outage of the engine or the machine, or the expiry of
+    /// an at-most-once task's permission to run. They do not count toward the restart policy's
+    /// limit.
     pub outage_restarts: u32,
     /// Phase of the current attempt.
     pub phase: TaskPhase,

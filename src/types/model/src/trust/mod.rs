@@ -2,9 +2,6 @@
 //!
 //! A node is a member if the leader has committed its [`Admission`] and no operator has removed it.
 //! No key that a member holds can admit another node once that member is removed.
-//!
-//! The [crate's documentation](crate#terms) defines *leader*, *committed*, *founder* and *cluster
-//! key*.
 
 pub mod access;
 pub mod sealed;
@@ -66,8 +63,8 @@ pub struct NodeKeys {
     /// The Ed25519 key that authenticates the node. After a rotation, the node's description has
     /// the current key.
     pub signing: PublicKey,
-    /// The X25519 key to which the cluster key is wrapped. After a rotation, the leader copies the
-    /// new key of a full node from its description.
+    /// The X25519 key with which the node receives the cluster key, which protects all secrets.
+    /// After a rotation, the leader copies the new key of a full node from its description.
     pub encryption: PublicKey,
 }
 
@@ -84,7 +81,7 @@ pub struct Admission {
     pub keys: NodeKeys,
     /// The hostname that the node reported when it joined.
     pub hostname: String,
-    /// The leader that admitted the node. The founder admits itself.
+    /// The leader that admitted the node. The *founder*, which created the cluster, admits itself.
     pub admitted_by: NodeId,
     /// The token that the node presented, or `None` for the founder.
     pub token: Option<TokenId>,

@@ -3,10 +3,9 @@
 //! These types only hold bytes. `peer-crypto` creates and opens them.
 //!
 //! To *seal* a value is to encrypt it, and to *open* it is to decrypt it. Each value has its own
-//! *data key*, which is derived from the *cluster key*. A *grant* gives the cluster key to one full
-//! node. A *rotation* creates a new cluster key.
-//!
-//! The [crate's documentation](crate#terms) defines *full node*, *worker* and *founder*.
+//! *data key*, which is derived from the *cluster key*. Only *full nodes* have the cluster key:
+//! each gets a *grant*, a copy that is encrypted for that node. *Workers*, which only run tasks,
+//! get single data keys. A *rotation* creates a new cluster key.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -82,7 +81,7 @@ impl fmt::Debug for KeyGrant {
 pub struct ClusterKey {
     /// The key's id.
     pub id: KeyId,
-    /// 1 for the founder's key. Every rotation increases it.
+    /// 1 for the cluster's first key. Every rotation increases it.
     pub generation: u64,
     /// The grants for the nodes that were full nodes when the key was created. A later grant is a
     /// record of its own.

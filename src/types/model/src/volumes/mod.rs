@@ -1,14 +1,13 @@
 //! Bindings of node-local volumes to the nodes that have their data.
 //!
-//! A binding is ordered like an operator's write, so its versions form a single chain. This makes a
-//! move safe: the write that names the new node is based on the hold under which the data was
-//! copied, and it fails if the hold has ended in the meantime.
+//! A *binding* is the record that names that node. To *release* a volume is to delete its binding.
+//! A *hold* on a binding keeps the volume's tasks stopped while the data is copied.
+//!
+//! A binding changes only through the command log, so its versions form a single chain. This makes
+//! a move safe. The write that names the new node is based on the version with the hold, so it
+//! fails if the hold has ended during the copy.
 //!
 //! [`crate::spec::ServiceSpec::volume_claims`] selects the volumes that get a binding.
-//!
-//! A *hold* on a binding keeps the volume's tasks stopped while the data is copied. To *release* a
-//! volume is to delete its binding. [`crate::record`] describes how the writes of operators are
-//! *ordered*.
 
 mod advice;
 pub mod names;
@@ -37,7 +36,7 @@ pub const UNSELECTED_NODE: NodeId = NodeId::from_u128(0);
 /// The first protocol version whose agents handle host directories and anonymous volumes.
 pub const DERIVED_VOLUMES_SINCE: u16 = 2;
 
-/// The node that has the data of a volume. Tasks that claim the volume run only on that node.
+/// The node that has the data of a volume. Tasks that mount the volume run only on that node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeBinding {
     /// The volume's name, after template expansion.

@@ -3,18 +3,16 @@
 //! The receiver identifies the sender by the connection's certificate, never by the content of a
 //! message.
 //!
-//! The messages belong to several protocols. The crate that implements each one defines its terms:
+//! The messages belong to several protocols. Each is implemented by a crate:
 //!
 //! - `peer-membership`: the *member table* lists all nodes with their liveness. In a *push-pull*,
 //!   two nodes exchange the entries in which their tables differ.
-//! - `peer-store`: a node *pushes* its new records at once. *Anti-entropy* compares two nodes'
-//!   version vectors, and a *delta* has the records that one of them lacks. A *bucket* is a group
-//!   of logs, or of members, that share a hash.
+//! - `peer-store`: the numbered records that one run of an agent writes form a *log*. A node
+//!   *pushes* its new records at once. *Anti-entropy* compares two nodes' version vectors, and a
+//!   *delta* has the records that one of them lacks. A *bucket* is a group of logs, or of members,
+//!   that share a hash.
 //! - `peer-lease`: the voters elect a leader with [`LeaseMessage`]s.
 //! - `peer-command-log`: the *command log* has the leader's decisions of operators' requests.
-//!
-//! The [crate's documentation](crate#terms) defines *log*, *committed*, *at-most-once*, *run
-//! permit*, *data key* and *canary release*.
 
 mod lease;
 
@@ -185,8 +183,9 @@ pub enum Message {
         received: VersionVector,
     },
 
-    /// Sent to the leader by a node with at-most-once tasks. It lists the tasks that may be running
-    /// on that node and the tasks that are waiting to start.
+    /// Sent to the leader by a node with at-most-once tasks, which may run only while they have a
+    /// time-limited *permit* from the leader. It lists the tasks that may be running on that node
+    /// and the tasks that are waiting to start.
     RequestPermits {
         /// Request number. It increases with each request.
         number: u64,
@@ -218,10 +217,11 @@ pub enum Message {
         wall: WallTime,
     },
 
-    /// Requests the data keys of the sender's tasks from a full node, which checks each assignment
-    /// in its own records. It does not respond if it has no key to send.
+    /// Requests the *data keys* of the sender's tasks, each of which decrypts one value. The
+    /// receiver is a full node, which checks each assignment in its own records. It does not
+    /// respond if it has no key to send.
     DataKeyRequest {
-        /// The tasks whose sealed values the sender cannot open.
+        /// The tasks whose encrypted values the sender cannot read.
         tasks: Vec<TaskId>,
     },
     /// Response to `DataKeyRequest` or `CertificateKeyRequest`.

@@ -1,6 +1,7 @@
 //! Parser for a container's health check.
 //!
-//! The parent module defines what it means to *reject the tasks*.
+//! As in Swarm, some faults do not fail the request. They *reject the tasks*: the spec is stored
+//! with a warning, but none of its tasks can run.
 
 use crate::spec::error::Findings;
 use crate::spec::json_cursor::{JsonCursor, quoted};

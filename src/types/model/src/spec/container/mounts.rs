@@ -1,6 +1,7 @@
 //! Parser for a container's mounts.
 //!
-//! The parent module defines what it means to *reject the tasks*.
+//! As in Swarm, some faults do not fail the request. They *reject the tasks*: the spec is stored
+//! with a warning, but none of its tasks can run.
 
 use super::check_template;
 use crate::spec::error::Findings;

@@ -1,6 +1,7 @@
 //! Parser for the published ports.
 //!
-//! A fault that does not prevent storing the spec goes to the [`Findings`].
+//! A fault that does not prevent storing the spec is not returned as an error. It is added to the
+//! [`Findings`], and becomes a warning.
 
 use crate::spec::error::Findings;
 use crate::spec::json_cursor::JsonCursor;

@@ -1,10 +1,10 @@
 //! Grouping of published ports into ranges, and selection of the ports that are probed.
 //!
-//! Docker's API lists every port of a range separately. The routing mesh treats a long run of ports
-//! as one range, so that its cost does not depend on its length.
+//! Docker's API lists every port of a range separately. The routing mesh treats a long *run*
+//! (consecutive port numbers) as one range, so that its cost does not depend on its length.
 //!
-//! A *run* is a sequence of consecutive port numbers. To *probe* a port is to test that the
-//! container accepts connections on it, which shows that a task without a health check is ready.
+//! To *probe* a port is to test that the container accepts connections on it, which shows that a
+//! task without a health check is ready.
 
 use crate::limits::{MAX_PROBED_PORTS, MAX_PROBED_RUN, MAX_PROXIED_RANGE};
 use crate::spec::{Protocol, PublishMode, PublishedPort};

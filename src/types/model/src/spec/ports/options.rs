@@ -1,4 +1,4 @@
-//! Mesh options of a published port that Docker's spec has no fields for, such as
+//! Load balancing options of a published port that Docker's spec has no fields for, such as
 //! `protocol=http,sticky=source`.
 //!
 //! The options are stored in service labels, so every API client can set them and the stored spec
@@ -6,8 +6,6 @@
 //! applies to every published port with target port 8080, which is the only way to name a port
 //! whose number the cluster assigns. If both labels exist, only the label for the published port is
 //! used. The same labels hold the restrictions of a private port: see [`crate::spec::PortAccess`].
-//!
-//! The [crate's documentation](crate#terms) defines *routing mesh* and *canary release*.
 
 use crate::spec::{PortLabel, Protocol, PublishMode, PublishedPort};
 use std::collections::BTreeMap;
@@ -40,7 +38,7 @@ pub struct PortOptions {
     pub preview: bool,
 }
 
-/// The application protocol that the mesh assumes for a port.
+/// The application protocol that the load balancer, the *mesh*, assumes for a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum AppProtocol {
     /// An opaque byte stream, balanced per connection.
@@ -228,8 +226,8 @@ impl PortOptions {
         first_candidate.is_some_and(|(key, _)| key.starts_with(LABEL_PREFIX))
     }
 
-    /// Validates one service label against the published ports. Returns an error if it is an
-    /// invalid port label, and a warning if it has no effect.
+    /// Validates one service label against the published ports. Fails if it is an invalid port
+    /// label. Returns a warning if the label has no effect, and otherwise `None`.
     pub(crate) fn check_label(
         key: &str,
         value: &str,
