@@ -1,10 +1,10 @@
 //! Watcher that keeps the core's view of the engine and its containers current.
 //!
-//! The watcher is level-triggered: a change notification only triggers a new list, and a periodic
-//! list covers lost notifications. An engine that hangs, restarts or disappears is reported once as
-//! unreachable, and is then polled. When the engine recovers, the watcher sends `Reachable`
-//! immediately followed by `Observed`. It repeats `Reachable` alone if a reload of the engine's
-//! configuration changes `live-restore`.
+//! The watcher always lists all of this node's containers. A *change notification* from the driver
+//! has no details and only triggers a new list, and a periodic list covers lost notifications. An
+//! engine that hangs, restarts or disappears is reported once as unreachable, and is then polled.
+//! When the engine recovers, the watcher sends `Reachable` immediately followed by `Observed`. It
+//! repeats `Reachable` alone if a reload of the engine's configuration changes `live-restore`.
 //!
 //! The leader replaces the tasks of an unreachable engine, so load must not look like an outage.
 //! The timeouts grow with the duration of the last list, and they do not count time in which this

@@ -10,8 +10,8 @@
 //! connect.
 //!
 //! A socket is read-only if it is mounted with `ro`, or if the service's label says so. Its
-//! connections go to the API as [`TaskConnection`]s instead. Its file has another name, so a
-//! restarted agent restores it with the same permissions.
+//! connections are not relayed, but handed to the API as [`TaskConnection`]s. Its file has another
+//! name, so a restarted agent restores it with the same permissions.
 //!
 //! A socket file cannot be bound twice. A restarted agent therefore creates new files, and mounts
 //! them in the running containers (see [`super::remount`]).

@@ -114,8 +114,9 @@ impl Watcher {
             let changed = tokio::select! {
                 () = rescan.as_mut() => BTreeSet::new(),
                 _ = requests.changed() => BTreeSet::new(),
-                // The report that ends a claim must have the container, whose event may be late.
-                // The cached inspections are therefore dropped.
+                // A claim marks a network on which a container is starting. The report that ends it
+                // must have that container, whose event may be late. The cached inspections are
+                // therefore dropped.
                 _ = claims.changed() => {
                     self.containers.clear();
                     BTreeSet::new()

@@ -1,14 +1,16 @@
 //! The nftables rules inside the network namespace of a container on the cluster network.
 //!
-//! - Table `peer-dns` redirects the queries for 127.0.0.11 to the router. The engine's resolver
-//!   would answer with any local container that has the name as its hostname, whatever its stack
-//!   and its readiness. It also forwards nothing to the router for a container that joined later.
+//! - Table `peer-dns` redirects the queries for 127.0.0.11 to the node's router, which is the
+//!   cluster's DNS server. The engine's own resolver has two faults. It answers with any local
+//!   container that has the name as its hostname, even one of another stack or one that is not
+//!   ready. It also forwards nothing to the router for a container that joined the network later.
 //! - Table `peer-sources` drops the frames whose source address is not the container's. The router
 //!   identifies a DNS client by that address. The table needs Linux 5.16.
 //!
 //! The engine has no hook before a container's process starts, so the rules follow shortly after.
-//! Without them, the engine's resolver forwards to the router. For a task, that includes the
-//! hostnames that were known when its container was created: see `dns::hiding_links`.
+//! Until then, the engine's resolver forwards the names that it does not know to the router. For a
+//! task, it also forwards the hostnames that were known when its container was created: see
+//! `dns::hiding_links`.
 //!
 //! This file updates the rules. `selection` chooses them, and `nft` writes them.
 
@@ -41,7 +43,8 @@ const RETRY_BACKOFF: Backoff = Backoff {
 /// may have rules from an earlier run of the agent, or from a failed update.
 pub(super) type InstalledRules = tokio::sync::Mutex<BTreeMap<PathBuf, Rules>>;
 
-/// The containers whose update is being retried, by id. Each has a problem once a retry has failed.
+/// The containers whose update is being retried, by id. The value is `None` until a retry has
+/// failed, and then the problem to report.
 pub(super) type Retries = Mutex<BTreeMap<String, Option<NodeProblem>>>;
 
 /// The rules of one container. The default value is no rules.

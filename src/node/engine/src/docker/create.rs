@@ -1,4 +1,5 @@
-//! Conversion of a container plan to the body of Docker's `POST /containers/create`.
+//! Conversion of a container *plan*, the core's description of a task's container, to the body of
+//! Docker's `POST /containers/create`.
 
 mod defaults;
 pub(super) mod relabel;
@@ -54,9 +55,9 @@ pub(super) fn body(
     })
 }
 
-/// Returns the network that a container is created with: the first overlay that is not internal,
-/// or else any overlay, or else the first network. Published ports and the container's reported
-/// address use it.
+/// Returns the network that a container is created with: the first overlay (a network that spans
+/// nodes) that is not internal, or else any overlay, or else the first network. Published ports and
+/// the container's reported address use it.
 pub(super) fn primary_network(networks: &[ResolvedNetwork]) -> Option<&ResolvedNetwork> {
     networks
         .iter()
@@ -139,7 +140,7 @@ fn host_config(
             config: non_empty_map(&log.options),
         }),
         port_bindings: bindings(plan),
-        // The worker handles restarts. An engine restart policy would conflict with it.
+        // The core's executor handles restarts. An engine restart policy would conflict with it.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
@@ -252,7 +253,8 @@ fn gpu_request(gpus: &Gpus) -> DeviceRequest {
     }
 }
 
-/// Returns the container's labels. The ownership labels override spec labels with the same key.
+/// Returns the container's labels. Those that identify its cluster, node and task override spec
+/// labels with the same key.
 fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String> {
     let ownership = [
         (LABEL_CLUSTER, owner.cluster.to_string()),

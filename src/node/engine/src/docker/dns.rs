@@ -1,15 +1,13 @@
 //! DNS settings of containers on the cluster network.
 //!
 //! The engine's resolver forwards the names that it does not know to the container's DNS servers,
-//! of which the router is the first. In two cases it does not forward, and the container gets a
-//! `resolv.conf` of its own:
+//! of which the first is the *router*, the node's gateway to the cluster's networks. In two cases
+//! the resolver does not forward, and the container gets a `resolv.conf` of its own:
 //!
 //! - Any `ndots` option stops the forwarding of names without a dot. The option is therefore hidden
 //!   from the engine, and appears only in that file.
 //! - Older engines may forward nothing for a container that has only internal networks. The file
 //!   then names the router directly.
-//!
-//! The *router* is the node's gateway to the cluster's networks, and answers their DNS queries.
 
 use super::files::label_for_containers;
 use super::{DockerEngine, lock, refused};

@@ -1,12 +1,12 @@
 //! Detection and repair of manual changes to tasks' containers.
 //!
-//! The worker handles containers that have exited or disappeared. The other changes are specific to
-//! Docker, so the driver checks each container list for them:
+//! The core's executor handles containers that have exited or disappeared. The other changes are
+//! specific to Docker, so the driver checks each container list for them:
 //!
 //! - A renamed container gets its name back, because its files and its API socket are stored by
 //!   name.
 //! - A container that has lost a network or its address is reported as disconnected, and is
-//!   replaced. So is one whose [link](super::links) is broken.
+//!   replaced. So is one whose [link](super::links) to its bridge is broken.
 //! - The secrets and the API socket of a removed container are deleted.
 
 use super::links::LinkTracker;
@@ -232,7 +232,7 @@ impl DockerEngine {
                 continue;
             };
 
-            // After a failure, the worker uses the listed name, and the next list tries again.
+            // After a failure, the executor uses the listed name, and the next list tries again.
             if timeout_at(deadline, self.rename(id, name)).await == Ok(Ok(())) {
                 summary.names = Some(vec![format!("/{name}")]);
             }

@@ -1,15 +1,15 @@
 //! The ledger of the images that this agent has downloaded. Only those may be removed by a cleanup.
 //!
-//! Invariant: an image is listed only if the engine did not have it before the agent's download,
-//! and a name is listed only if that download created it. A user's image is also listed if the
-//! agent has given it the tag of a copy. That tag would otherwise keep every old build from being
-//! pruned.
+//! Invariant: an image is listed only if the engine did not have it before the agent's download. A
+//! *name* (a tag or a digest reference) is listed only if that download created it.
+//!
+//! There is one exception. The agent adds its own tag to a *copy*, an image from a push or from
+//! another node. If the user already had that image, it is listed too, because the agent's tag
+//! would otherwise keep every old build from being pruned.
 //!
 //! An entry is written after the download. An agent that is killed in between therefore keeps one
-//! image too many. An entry written in advance could claim an image that a user pulls later.
-//!
-//! A *copy* is an image from a push or from another node. An image's *names* are its tags and its
-//! digest references.
+//! image too many. An entry written in advance could make the cleanup remove an image that a user
+//! pulls later.
 
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::{InspectImageOptions, ListImagesOptionsBuilder};

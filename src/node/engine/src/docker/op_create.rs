@@ -1,6 +1,9 @@
 //! The operation that creates a task's container, with everything that it mounts and connects to.
 //!
-//! [`create`] builds the body of the request.
+//! The container refers to its volumes, bridges and files, so those are prepared first. Its
+//! networks are connected once it exists. [`create`] builds the body of the request.
+//!
+//! *Content* is the files of a project that `peer deploy` has pushed. They are mounted as volumes.
 
 use super::attachments::NetworkRequest;
 use super::errors::{status, to_op_error};
@@ -29,8 +32,9 @@ impl DockerEngine {
         self.release_content(owner, plan).await;
 
         if created.is_err() {
-            // The failed attempt may have created bridges. A `NetworkRequest` ends a few seconds
-            // after it is dropped, which removes its bridge unless a retry has used it.
+            // The failed attempt may have created bridges. Request each one and drop the request at
+            // once. The request expires a few seconds later, and the bridge is then removed unless
+            // a retry has used it.
             for network in &plan.networks {
                 if network.overlay.is_some() {
                     drop(NetworkRequest::new(self.clone(), network.id));
@@ -53,6 +57,7 @@ impl DockerEngine {
         // From here on, the plan names its volumes, content and networks as the engine does.
         self.use_engine_names(&mut plan);
         self.prepare_content(owner, &mut plan).await?;
+        // The guard prevents the removal of the bridges while no container uses them yet.
         let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         for network in &mut plan.networks {
             network.name = network_guard.engine_name(&network.name).to_owned();

@@ -1,15 +1,12 @@
 //! Image pulls.
 //!
-//! A digest reference is immutable, so a local copy is enough. A tag may have moved, so the
-//! registry is queried first. The local image is the fallback if the registry is slow or lacks the
-//! image. Concurrent pulls of one image share a single request.
+//! A *pinned* reference, which has a digest, is immutable, so a local image is enough. A tag may
+//! have moved, so the registry is queried first. The local image is the fallback if the registry is
+//! slow or lacks the image. Concurrent pulls of one image share a single request.
 //!
 //! An image that was pushed to the cluster comes from another node. So does any image that its
-//! registry fails to deliver.
-//!
-//! A *copy* is an image that came from another node. The engine cannot look it up by digest, so it
-//! is stored under a *local tag* that is derived from the digest. To *pin* a reference is to add
-//! the digest to it.
+//! registry fails to deliver. The engine cannot look up such a *copy* by digest, so it is stored
+//! under a *local tag* that is derived from the digest.
 
 use super::{DockerEngine, lock, status, to_op_error};
 use crate::images::ImageError;
@@ -149,9 +146,10 @@ impl DockerEngine {
         }
 
         // Only an image with a SHA-256 digest has a local tag and can be copied. If the engine
-        // already has the copy, it needs at most that tag. The paths for copies do not set
-        // `resolved_at`, so each pull checks again, and a task is not rejected if a user has just
-        // deleted the copy.
+        // already has the copy, it needs at most that tag, which `tag_if_present` adds.
+        //
+        // A copy never sets `resolved_at`, so each pull checks again that it exists. A task would
+        // otherwise be rejected if a user has just deleted the copy.
         let can_copy = reference.local_tag().is_some();
         if can_copy && self.tag_if_present(image).await? {
             return Ok(());

@@ -7,8 +7,8 @@
 //! of a volume cannot change, so the name of the helper container records the [`CopyState`]. The
 //! container also keeps `docker volume prune` from removing the copy.
 //!
-//! A volume's name can stand for a [host directory](super::directories), or for an
-//! [adopted volume](super::anonymous_volumes).
+//! A volume's name can stand for a [host directory](super::directories), or for an [anonymous
+//! volume](super::anonymous_volumes) that has a random name in the engine.
 //!
 //! This file finds, examines and removes volumes. `transfer` reads and writes them, `helpers`
 //! manages the helper containers, and `file_access` checks direct access to the files.

@@ -1,9 +1,13 @@
 //! The ledger of this node's volumes, in a file of the agent's data directory.
 //!
-//! It records the incomplete copies, the adopted anonymous volumes, and the volume that has the
-//! data of each *binding*. A binding is the cluster's record of the node that has a volume's data.
-//! A *copy* is a volume that is written from an archive, and a *replacement* is a copy for which
-//! an existing volume of its name was removed.
+//! It records three things:
+//!
+//! - The incomplete *copies*, which are volumes that are written from an archive. A *replacement*
+//!   is a copy for which an existing volume of its name was removed.
+//! - The *adopted* anonymous volumes, for which the cluster's name stands for the engine's random
+//!   one.
+//! - The volume that has the data of each *binding*, the cluster's record of the node that has a
+//!   volume's data.
 //!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
 //! them, and creating such a marker needs space on a disk that a failed copy may have filled.

@@ -4,8 +4,9 @@
 //! it. A task never starts on an incomplete copy, and a copy that no task has used can be replaced
 //! without losing data.
 //!
-//! The engine stores that state, but a prune can remove it. The `ledger` therefore also records
-//! which copies are incomplete, and which volume has the data of each binding.
+//! The engine stores that state, but a prune can remove it. The `ledger`, a file of the agent,
+//! therefore also records which copies are incomplete, and which volume has the data that the
+//! cluster expects on this node.
 //!
 //! - A *binding* is the cluster's record of the node that has a volume's data.
 //! - A *replacement* removes a volume, and then writes a copy under its name.
@@ -142,7 +143,8 @@ pub struct Volumes {
     engine: AnyEngine,
     owner: ContainerOwner,
     ledger: Arc<Mutex<Ledger>>,
-    /// The tasks whose anonymous volumes need no further adoption.
+    /// The tasks whose anonymous volumes are already *adopted*: the cluster's name for each is
+    /// mapped to the engine's random one.
     examined_tasks: Arc<Mutex<BTreeSet<TaskId>>>,
 }
 

@@ -1,4 +1,7 @@
 //! Creation of the bridges that a container needs, after the removal of what is in their way.
+//!
+//! A bridge is this node's part of a cluster network. The node's *router*, a network namespace,
+//! connects it to other nodes. A node without a router has only local bridges.
 
 use super::conflict::{Conflict, Removal};
 use super::state::ChangeGuard;
@@ -75,7 +78,7 @@ impl DockerEngine {
     }
 
     /// Waits until the router is connected to the network's bridge. Fails with a timeout, which the
-    /// worker retries.
+    /// core's executor retries.
     async fn connect_router(&self, network: &ResolvedNetwork) -> Result<(), OpError> {
         let Some(router) = self.router() else {
             return Ok(());
@@ -121,7 +124,9 @@ impl DockerEngine {
         result.map_err(|error| creation_error(&network.name, &error))
     }
 
-    /// Makes one attempt to provide `network`. The inner result is the engine's response.
+    /// Makes one attempt to provide `network`. The outer error means that a check before the
+    /// creation has failed. The inner result is the engine's response to the creation, or `Ok` if a
+    /// usable network exists.
     async fn create_unless_usable(
         &self,
         changes: &ChangeGuard<'_>,
