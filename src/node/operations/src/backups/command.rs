@@ -1,7 +1,8 @@
 //! A command of a backup or a restore, which runs in a task's container on any node.
 //!
 //! Docker cannot stop an exec, and it drops the unread output two seconds after the process has
-//! ended. `command.sh` makes up for both. It ends the output with a *trailer*, which has a random
+//! ended. The command therefore runs inside a *wrapper*, `command.sh`, which stops it if the agent
+//! closes its input early. The wrapper also ends the output with a *trailer*, which has a random
 //! marker and the exit status, and it runs until the agent has read that trailer.
 
 use super::command_error::{CommandError, start_error, unreachable};

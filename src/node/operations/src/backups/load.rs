@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - A load changes no volume, no binding and no task of the service.
+//! - A load changes no volume and no task of the service, nor the record of where its data is.
 //! - The instance is a job that needs regular signals from this agent, so the leader stops it if
 //!   this agent is lost.
 
@@ -173,6 +173,7 @@ impl Instance {
                 check_has_most_data(&container, path, &of_image).await?;
             }
         }
+        // Stop the instance before its files are read, so that they are complete and consistent.
         self.stop(&container).await?;
         check_not_empty(&container, &paths).await?;
 

@@ -41,6 +41,7 @@ pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
     for node in &snapshot.nodes {
         let own = match reports.get(&node.id) {
             Some(Some(report)) => report.findings.clone(),
+            // The node was queried, but did not respond.
             Some(None) if is_live(node) => vec![unresponsive(node)],
             // A node that is down or away has a condition. `cluster_findings` reports a live node
             // that was not reached.

@@ -1,9 +1,8 @@
-//! Check that the machine's firewall admits clients to the ports of the edge, and to the published
-//! ports.
+//! Check that the machine's firewall admits clients to the published ports, and to those of the
+//! *edge*, the node's HTTP proxy for routes.
 //!
 //! A port that the kernel forwards obeys only a *managed* firewall: ufw or firewalld. With another
-//! one, it is checked only for its local replicas, whose connections the agent proxies. The *edge*
-//! is the HTTP proxy for routes.
+//! one, it is checked only for its local replicas, whose connections the agent proxies.
 
 use super::firewall;
 use peer_api_types::{Check, Finding, ForwardingPath};

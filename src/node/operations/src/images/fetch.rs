@@ -3,10 +3,9 @@
 //! The node queries the likely sources, and reads from the first one that has the image and is not
 //! busy. A source that fails is not tried again for this fetch.
 //!
-//! A worker is not trusted. Its archive is verified against the record of a pushed image, or else
-//! against a full node's description of the image.
-//!
-//! A *pushed* image has a record with its id, which is the digest of its config.
+//! A worker is not trusted, so its archive is verified against the image's id, which is the digest
+//! of its config. The id comes from the cluster's record if the image was pushed to the cluster,
+//! and otherwise from a full node.
 
 mod read;
 mod sources;

@@ -1,15 +1,14 @@
 //! Checks that this node still has the data of the volumes that are bound to it.
 //!
+//! A volume is *bound* while a record, its *binding*, names the node with its data. To *release*
+//! the volume is to delete that record.
+//!
 //! The engine creates a missing volume together with a container, so [`GuardedEngine`] checks
 //! before each creation. [`VolumeService::watch`] checks regularly, and reports the result as a
 //! problem of this node. That shows the loss while no task runs, and makes the core hold back the
 //! volume's tasks.
 //!
 //! The regular check also removes what interrupted transfers have left behind.
-//!
-//! A *binding* is the record that names the node with a volume's data, and to *release* a volume is
-//! to delete that record. Docker gives an anonymous volume a random name. To *adopt* that volume is
-//! to make the lasting name in its binding stand for the random one.
 
 mod engine;
 
@@ -44,7 +43,8 @@ impl VolumeService {
 
     /// Checks all volumes that are bound to this node, reports their losses, and returns them.
     pub(super) async fn check_bound_volumes(&self) -> Result<Losses, RequestError> {
-        // An anonymous volume looks missing until it is adopted.
+        // An anonymous volume looks missing until it is *adopted*, which maps the name in its
+        // binding to Docker's random name.
         let is_adoption_done = self.adopt_anonymous_volumes().await.is_ok();
 
         let bindings = self.local_bindings(None).await?;
@@ -55,7 +55,8 @@ impl VolumeService {
         let mut losses = self.losses.lock().await;
         let previous = std::mem::take(&mut *losses);
         for binding in &bindings {
-            // The data can be absent without being lost. An import removes the volume under a hold.
+            // The data can be absent without being lost. An import removes the volume while a hold
+            // keeps its tasks stopped.
             let is_held = binding.stopping_hold().is_some();
             let may_await_adoption = !is_adoption_done && is_anonymous_volume(&binding.name);
 
@@ -182,7 +183,8 @@ impl VolumeService {
         }
     }
 
-    /// Returns the bindings that name this node. With `task`, only those that this task claims.
+    /// Returns the bindings that name this node. With `task`, only those of the volumes that this
+    /// task mounts.
     async fn local_bindings(
         &self,
         task: Option<TaskId>,

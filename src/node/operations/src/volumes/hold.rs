@@ -1,8 +1,8 @@
-//! The holds of one transfer. Except during a pre-copy, a hold keeps a volume's tasks stopped.
+//! The *holds* of one transfer, which keep its volumes' tasks stopped while the data is copied.
+//! Only the hold of a *pre-copy*, a first pass over the files, lets the tasks run.
 //!
 //! A hold is a field of the volume's *binding*, the record that names the node with its data. Each
 //! write names the version on which it is based, so it fails if the hold has ended in the meantime.
-//! A *pre-copy* is a first pass over the files, while the tasks still run.
 //!
 //! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
 //! leader ends it otherwise.
@@ -255,7 +255,8 @@ impl Holds {
 
     /// Ends the hold on `name`, if the volume has one that belongs to this node.
     async fn resume_volume(&self, name: &str) -> Result<(), RequestError> {
-        // A hold whose outcome was unknown is visible only after a barrier.
+        // A hold whose outcome was unknown is visible only after a barrier, which waits until this
+        // node has applied all committed writes.
         let barrier = Request::Barrier(BarrierKind::Write);
         self.coordinator.agent.request(barrier).await?;
 

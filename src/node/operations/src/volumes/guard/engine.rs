@@ -1,7 +1,11 @@
 //! An engine that checks a container's volumes before it creates the container.
 //!
-//! Docker creates a missing volume together with a container. Without this check, a task whose
-//! data is lost would start on an empty volume. The parent module defines *binding* and *adopt*.
+//! Docker creates a missing volume together with a container. Without this check, a task whose data
+//! is lost would start on an empty volume.
+//!
+//! A volume is *bound* once a record, its *binding*, names the node with its data. Before a
+//! container starts, this engine records which volumes have that data. Before one is removed, it
+//! *adopts* anonymous volumes: it maps the name in each binding to Docker's random name.
 
 use crate::volumes::VolumeService;
 use peer_engine::{AnyEngine, ChangeStream, Engine, LiveRestoreStream};

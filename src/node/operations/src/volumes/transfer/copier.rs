@@ -3,7 +3,9 @@
 //! With a *pre-copy*, a first pass copies most files while the tasks still run, and a second pass
 //! copies the changes after they have stopped. Otherwise the tasks stop for the only pass.
 //!
-//! The parent module defines *hold*, *group* and *staged*.
+//! A *hold* in a volume's record stops its tasks. The *coordinator* is the node that runs the
+//! transfer. The destination may only *stage* a copy: it writes it under a temporary name, and the
+//! caller replaces the volume later.
 
 use super::queries::{check_copy, find_source};
 use super::{PlannedCopy, Source, Transfer, TransferReport, upload_stalled};
@@ -302,9 +304,9 @@ impl<'t> Copier<'t> {
 
 /// How the archive of a volume reaches the destination.
 enum DataRoute<'a> {
-    /// The destination reads it from this node.
+    /// The destination reads it from the given node.
     Direct(&'a Endpoint),
-    /// The coordinator reads it from this node and passes it on.
+    /// The coordinator reads it from the given node and passes it on.
     Relayed(&'a Endpoint),
     /// The coordinator passes the client's archive on.
     Upload(Option<&'a mut Upload>),

@@ -1,4 +1,4 @@
-//! The coordinator of moves, imports and exports.
+//! The coordinator of moves, imports and exports of volumes.
 //!
 //! Each transfer is checked first, without stopping anything. It then runs in its own task, so that
 //! it resumes the volume's tasks even if the client disconnects.
@@ -148,6 +148,9 @@ impl Transfer {
     }
 
     /// Holds all volumes, copies them, and binds them to the destination.
+    ///
+    /// The holds come first, so that no task writes data that the copy would miss. The bindings
+    /// change only when all data is in place, so that no task starts on a part of it.
     async fn run(
         &self,
         coordinator: &Coordinator,
