@@ -1,8 +1,9 @@
 //! Node bootstrap: loads the identity, or obtains one by creating or joining a cluster.
 //!
-//! At the first start, the bootstrap file is written before the identity. After a crash, the next
-//! start can therefore repeat the first start in full. The file is removed once the state is
-//! durable, so a state file that goes missing later is never mistaken for a first start.
+//! The *bootstrap file* holds the initial members and network settings. The first start writes it
+//! before the identity. After a crash, the next start can therefore repeat the first start in full.
+//! The file is removed once the state is durable, so a state file that goes missing later is never
+//! mistaken for a first start.
 
 mod ignored_flags;
 
@@ -84,7 +85,7 @@ pub(super) async fn load_or_create_identity(
     };
     let address = AdvertisedAddress::choose(dir, config, membership.observed_ip, &Host)?;
 
-    // The identity is saved last. See the module's documentation.
+    // The identity is saved last, so that a start that finds it also finds the bootstrap file.
     dir.write_private(BOOTSTRAP_FILE, &codec::encode(&membership.file))?;
     dir.save(&membership.identity)?;
 
@@ -134,7 +135,8 @@ fn to_first_boot(bootstrap_file: BootstrapFile, config: &AgentConfig) -> FirstBo
 }
 
 /// Reloads the bootstrap file after a crash that happened before any state was durable. The node
-/// had not sent any message yet, so it is safe to repeat the first start.
+/// had not sent any message yet, so it is safe to repeat the first start. Returns `None` if there
+/// is no such file.
 pub(super) fn resume_first_boot(
     dir: &DataDir,
     config: &AgentConfig,

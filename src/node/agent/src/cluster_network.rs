@@ -1,4 +1,8 @@
-//! Startup of this node's part of the cluster network.
+//! Startup of this node's part of the cluster network, and the removal of its bridges when the node
+//! leaves.
+//!
+//! Each network is a bridge of the local engine. The node's *router*, a network namespace that a
+//! separate daemon manages, connects those bridges to other nodes.
 
 use super::StartError;
 use super::options::{AgentConfig, EngineChoice};
@@ -31,7 +35,8 @@ enum UnavailableReason {
     Router(#[from] Unavailable),
 }
 
-/// Connects to this node's router. If the node cannot have one, logs once what will not work.
+/// Connects to this node's router. If the node cannot have one, returns `None` with the reason, and
+/// logs once what will not work.
 ///
 /// Fails if the node had a router and cannot start it now.
 pub async fn start(

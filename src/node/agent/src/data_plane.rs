@@ -1,4 +1,7 @@
 //! Selection of the data plane (kernel or userspace) for this node's published ports.
+//!
+//! This file also starts that data plane, and reports if Docker later switches to a firewall
+//! backend that breaks the kernel's forwarding.
 
 use super::StartError;
 use super::options::{AgentConfig, EngineChoice, MeshChoice};

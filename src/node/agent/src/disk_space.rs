@@ -3,9 +3,9 @@
 //! They are separate, so that a slow removal does not delay the report of disk pressure.
 //! [`start`] also starts the task that watches the disk of the data directory.
 //!
-//! A *copy* is an image from a push or from another node. It expires even on a disk with space.
-//! The *ledger* lists the images that the agent has downloaded. The engine's *root* is the
-//! directory in which it stores them.
+//! The engine's *root* is the directory in which it stores images. The *ledger* lists those that
+//! the agent has downloaded. An unused *copy*, which is an image from a push or from another node,
+//! expires even on a disk with space.
 
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
@@ -30,7 +30,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(20);
 /// after the start, so that the node has received the current records.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Starts the tasks, and returns the queue of their measurements. The built-in engine has no disk.
+/// Starts the tasks, and returns the queue of their measurements, in which `None` is a failed one.
+/// For the built-in engine, which has no disk, the queue stays empty.
 pub async fn start(
     engine: &AnyEngine,
     data_dir: &Path,

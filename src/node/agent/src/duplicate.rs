@@ -1,9 +1,10 @@
-//! Handling of a copied data directory. The transport decides which agent keeps the identity.
+//! Handling of a copied data directory. Two agents then have the same node identity. The transport
+//! decides which one keeps it, and the members refuse the other.
 //!
-//! An agent introduces itself to the members before it executes any effect, so a copy normally
-//! starts no container. A refused agent stops driving its core, which would otherwise act as a
-//! partitioned node. It stays up to return the reason to clients, because an agent that exits is
-//! restarted, and would take over as soon as the original restarts.
+//! An agent introduces itself to the members before it acts on any decision of its core, so a copy
+//! normally starts no container. A refused agent stops driving its core, which would otherwise act
+//! as a partitioned node. It does not exit, because it would be restarted, and would take over as
+//! soon as the original restarts. Instead, it returns the reason to its clients.
 
 use crate::event_loop::{Drivers, Inputs};
 use peer_core::Core;

@@ -2,11 +2,12 @@
 //! task, so a slow one delays no other.
 //!
 //! An *incident* is one occurrence of an alert, with a message for its start and one for its end.
-//! The *shared* incidents are replicated, and only the leader sends them.
+//! Most incidents are *shared*: they are replicated, and only the leader sends them. Those of
+//! [local alerts](Alert::is_local) are in a file of this node instead.
 //!
-//! The leader commits an incident, sends its message, and then commits the delivery. A message is
-//! therefore repeated, with the same id, only if the leader fails between the last two steps, or if
-//! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
+//! The leader commits a shared incident, sends its message, and then commits the delivery. A
+//! message is therefore repeated, with the same id, only if the leader fails between the last two
+//! steps, or if a response is lost.
 
 mod local_incidents;
 

@@ -5,8 +5,9 @@
 //! that does not respond, or belongs to another cluster, never stops the agent: a systemd unit
 //! passes `--join` at every start, and its address may have been given to another machine.
 //!
-//! A seed is not trusted, because any member may respond at its address. Only `--trust-join`
-//! *vouches* that it is a full node, and only until this worker first reaches a full node.
+//! Any member may respond at the seed's address, so a worker does not take it for a full node. With
+//! `--trust-join`, the operator *vouches* that it is one. That applies only until this worker first
+//! reaches a full node.
 
 use crate::{AgentConfig, bootstrap};
 use peer_core::Core;

@@ -1,7 +1,10 @@
 //! Startup of an agent that has an identity: loads the state, boots the core, starts the drivers
 //! and the servers, and hands them to the event loop.
 //!
-//! This file has the steps up to the transport. `services` has the remaining ones.
+//! The order follows the dependencies. The core needs the stored state, and the status of the
+//! cluster network, which depends on the choice of the data plane. The transport then needs the
+//! core's list of members. This file has the steps up to the transport, and `services` has the
+//! remaining ones.
 
 mod services;
 
@@ -128,6 +131,7 @@ pub(super) async fn start(
     let data_plane = data_plane::choose(&config, addr).await?;
 
     let stop = CancellationToken::new();
+    // An early return stops the tasks that the next steps start.
     let stop_unless_started = stop.clone().drop_guard();
     let (network_sink, network_events) = mpsc::channel(MAX_EVENTS);
     let (router, network) = cluster_network::start(
@@ -272,7 +276,8 @@ impl Startup {
         }
     }
 
-    /// Opens the trace file, if one is configured. `promised` is the lease promise on the disk.
+    /// Opens the trace file, if one is configured. `promised` is the election term that this node
+    /// has promised, according to its disk.
     fn open_trace(&self, core: &Core, promised: Term) -> anyhow::Result<Option<TraceWriter>> {
         let Some(path) = &self.config.trace_file else {
             return Ok(None);
@@ -292,7 +297,8 @@ impl Startup {
     }
 }
 
-/// Returns the core's initial data, or `None` if the node has durable state.
+/// Returns the core's initial data, or `None` if the node has durable state. In that case, it also
+/// removes the file that lets a first start be repeated.
 ///
 /// `first_boot` is set if this start has created the identity. An earlier start may also have
 /// created it and then crashed before its first write.

@@ -1,4 +1,7 @@
-//! The watchdog, a process that enforces run permits while the agent is dead or frozen.
+//! The watchdog, a process that stops at-most-once tasks while the agent is dead or frozen.
+//!
+//! Such a task must never run twice at the same time. It therefore needs a *run permit* from the
+//! leader, which allows it to run until a deadline.
 //!
 //! The agent sends its permits to a datagram socket in the data directory, and starts a watchdog if
 //! none is reading it. The watchdog outlives the agent, so the next agent extends the same permits.
@@ -7,8 +10,7 @@
 //! Invariant: the watchdog forgets a permit only after it has expired and the task has no running
 //! container. A message can extend a permit, but never withdraws one.
 //!
-//! A *run permit* allows an at-most-once task to run until a deadline. This file is the agent's
-//! side, and `process` is the watchdog's.
+//! This file is the agent's side, and `process` is the watchdog's.
 
 mod process;
 
