@@ -1,5 +1,8 @@
 //! The decision whether a credential belongs to a member.
 //!
+//! A [credential](crate::credential) is a chain of *endorsements*, newest first. Each names a node
+//! and a key, and is signed with the key of the next one.
+//!
 //! The list of members is replicated, so a node's copy can be behind. A credential is accepted if
 //! its node was not removed and one of these holds:
 //!
@@ -12,9 +15,6 @@
 //! An operator can also [vouch](Roster::vouch_for) for a node that a listed worker has endorsed.
 //!
 //! Invariant: a key that is known to be removed or replaced supports no credential.
-//!
-//! A [credential](crate::credential) is a chain of *endorsements*, newest first. Each names a node
-//! and a key, and is signed with the key of the next one.
 
 use crate::{Credential, Identity};
 use peer_model::ids::{ClusterId, NodeId};
