@@ -1,7 +1,9 @@
-//! The account at the CA: its creation, its contact address and its key.
+//! The ACME account at the certificate authority (CA): its creation, its contact address and its
+//! key.
 //!
 //! The cluster stores every key before the CA gets it. The next attempt can therefore find an
-//! account whose response was lost, and needs no second external account binding.
+//! account whose response was lost, and needs no second *external account binding*, the credential
+//! that some CAs require for a new account and may accept only once.
 //!
 //! A key is *exposed* if a node that is no longer trusted may have it. The job then requests a new
 //! one with `replaces_key`. The *next key* is one that the cluster has stored for an earlier

@@ -1,4 +1,7 @@
-//! The run of one job, from its start to its last report.
+//! The run of one ACME job, from its start to its last report.
+//!
+//! A job sets up the account at the certificate authority (CA), orders a certificate, or fetches
+//! the time at which to renew one. A *report* passes a result to the cluster, which stores it.
 
 use crate::account::AccountUpdate;
 use crate::client::CaClient;
@@ -55,7 +58,8 @@ impl JobRunner {
         CaClient::new(server, &self.proxies, self.cancel.clone()).await
     }
 
-    /// Runs an account job, which delivers its own success. Returns the report of a failure.
+    /// Runs an account job, which delivers its own success. Returns the report of a failure, or
+    /// `None` after a success or a cancellation.
     async fn run_account(&self, job: &AccountJob) -> Option<AcmeReport> {
         let error = match self.update_account(job).await {
             Ok(()) | Err(Error::Cancelled) => return None,
@@ -105,7 +109,8 @@ impl JobRunner {
         account::deactivate(&client, old).await
     }
 
-    /// Runs an order job, which delivers its own certificate. Returns the report of a failure.
+    /// Runs an order job, which delivers its own certificate. Returns the report of a failure, or
+    /// `None` after a success or a cancellation.
     async fn run_order(&self, job: &OrderJob) -> Option<AcmeReport> {
         let client = match self.client(&job.server).await {
             Ok(client) => client,
@@ -145,7 +150,8 @@ impl JobRunner {
         deliver(&*self.cluster, report, &self.stop).await
     }
 
-    /// Fetches the CA's renewal window for a certificate. A failure is reported too.
+    /// Fetches the CA's renewal window for a certificate. Returns a report even after a failure,
+    /// and `None` only if the job was cancelled.
     async fn run_renewal_info(&self, job: &RenewalInfoJob) -> Option<AcmeReport> {
         let result = match self.client(&job.server).await {
             Ok(client) => renewal::run(&client, job).await,

@@ -1,12 +1,14 @@
-//! The order of one certificate (RFC 8555, section 7.4).
+//! The order of one certificate from an ACME certificate authority (CA). See RFC 8555, section 7.4.
 //!
 //! Each step depends only on the order's status at the CA, so a job can continue from wherever an
 //! earlier leader has stopped. That leader's last request may still arrive during the job.
 //! The status goes from `pending` (the host is not validated yet) through `ready` and `processing`
 //! to `valid`, or it becomes `invalid`.
 //!
-//! A DNS hook may control only some of the hosts' zones. If it fails, the order continues with
-//! HTTP-01. The CA has validated nothing by then, so an attempt fails at most one validation.
+//! The CA validates the host by a TXT record (DNS-01) or by an HTTP request (HTTP-01). The *DNS
+//! hook*, an operator's program that publishes that record, may control only some zones. If it
+//! fails, the order continues with HTTP-01. The CA has validated nothing by then, so an attempt
+//! fails at most one validation.
 
 mod explain;
 
