@@ -1,7 +1,10 @@
 //! The kernel's WireGuard, configured through generic netlink.
 //!
-//! [`KernelWireGuard`] caches the installed peers, and sends only the differences. The
-//! [crate's documentation](crate) explains the *private port* and the *port sharing rules*.
+//! [`KernelWireGuard`] caches the installed peers, and sends only the differences. A *peer* is
+//! another node.
+//!
+//! The device's socket has a *private port*, which the kernel chooses. Peers must not use it:
+//! nftables rules, the *port sharing rules*, map it to the agent's port.
 
 use crate::link::Links;
 use crate::{DEVICE, DesiredState, PrivateKey, TunnelConfig, changed, context, removed};

@@ -1,4 +1,4 @@
-//! The router's routes into the tunnel.
+//! The routes into the tunnel, in the network namespace that connects this node to the others.
 //!
 //! They have their own protocol number and metric, so they never replace or remove other routes.
 
