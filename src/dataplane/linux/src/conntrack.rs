@@ -1,8 +1,8 @@
 //! Access to the kernel's connection tracking (conntrack) table.
 //!
-//! The rules of the mesh and of the router set [`MARK`] on every connection that they forward. This
-//! module lists and deletes the entries with that mark, and the UDP flows that another program's rule
-//! has forwarded.
+//! peer's nftables rules, for published ports and for virtual IPs, set [`MARK`] on every connection
+//! that they forward. This module lists and deletes the entries with that mark, and the UDP flows
+//! that another program's rule has forwarded.
 
 mod timeouts;
 

@@ -1,18 +1,16 @@
 //! Decides when the removal of a backend has taken effect, from the kernel's conntrack entries.
 //!
-//! New rules affect only new connections. A task can therefore be stopped without failing a request
-//! only after two signals:
+//! A *backend* is an address to which nftables rules forward connections. New rules affect only new
+//! connections. A task can therefore be stopped without failing a request only after two signals:
 //!
 //! - A version of the routes is *applied* when its rules are installed, and no connection attempt
 //!   (an unanswered SYN) to a removed backend is pending.
 //! - A task is *drained* when none of its connections has had recent traffic.
 //!
 //! [`RemovalTracker`] makes both decisions for the routing mesh and for the router. It reads no
-//! clock and performs no I/O. Each of the two has its own poller, which dumps the entries, deletes
-//! those that the tracker returns, and sends the reports.
-//!
-//! A *backend* is an address to which the rules forward connections. A *dump* is one listing of the
-//! conntrack entries. It is *atomic* if it cannot have missed an entry.
+//! clock and performs no I/O. Each of the two has its own poller, which lists the conntrack
+//! entries, deletes those that the tracker returns, and sends the reports. One such listing is a
+//! *dump*. It is *atomic* if it cannot have missed an entry.
 
 #[cfg(test)]
 mod tests;
