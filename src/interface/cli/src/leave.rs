@@ -83,7 +83,8 @@ pub async fn leave(
             .await
     };
 
-    // The node's version has changed since the drain. Report a reactivation as such.
+    // Another client has changed the node since the drain. If it has reactivated the node,
+    // `check_still_drained` fails with a more specific error.
     if let Err(error) = &removal
         && error.is(ErrorCode::OutOfSequence)
     {
@@ -155,8 +156,8 @@ async fn confirm_removal(
     Ok(agent_state)
 }
 
-/// Returns `error`, unless the request has failed only because the agent exited before it could
-/// respond.
+/// Returns the agent's state if the request has failed only because the agent left the cluster
+/// before it could respond. Otherwise fails with `error`.
 async fn confirm_despite_error(error: ApiError, client: &Client) -> Result<AgentState, CliError> {
     // An agent that still responds has refused the removal, unless the outcome is unknown.
     let is_refusal = error.body().is_some() && !error.is(ErrorCode::OutcomeUnknown);
@@ -195,8 +196,8 @@ fn next_steps(agent_state: AgentState, status: &ClusterStatus) -> &'static str {
 
 /// Returns the agent's status once it has discovered its cluster, or after [`DISCOVERY_TIMEOUT`].
 ///
-/// A node that has just joined lists only itself and no voters. The real last node of a cluster
-/// also lists only itself, but is a voter.
+/// A node that has just joined lists only itself, and no voters (the nodes that elect the leader).
+/// The real last node of a cluster also lists only itself, but is a voter.
 async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
     let started = Instant::now();
     loop {

@@ -3,8 +3,9 @@
 //! Each such *command* has a random id, and the cluster executes an id at most once. If the result
 //! of an attempt is unknown, the client therefore sends the command again with the same id.
 //!
-//! The id is sent as a [`Ticket`]. Only a retry has `since`: an index of the cluster's log from
-//! before the first attempt. No entry up to that index can have executed the command.
+//! The id is sent as a [`Ticket`], whose `since` is `None` in a first attempt. In a retry, it is an
+//! index that the cluster's log of commands had reached before the first attempt. Only a later
+//! entry of that log can have executed the command.
 
 use super::{ApiError, ApiResult};
 use crate::error::CliError;
@@ -92,7 +93,8 @@ impl CommandPolicy {
         report: impl Fn(&str),
     ) -> ApiResult<String> {
         let (mut id, index_before) = match self.take_given_id() {
-            // An earlier run has sent this id, so the current index may be after its entry.
+            // An earlier run may have sent this id, so the log may already contain the command.
+            // Only index 0 is sure to precede it.
             Some(id) => (id, 0),
             None => (random_id()?, log_index.await?),
         };

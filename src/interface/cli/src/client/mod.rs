@@ -66,9 +66,11 @@ pub struct Client {
     input: String,
     /// Receives the progress of retries and the warning about stale reads.
     notices: Option<Arc<Mutex<Console>>>,
-    /// The log index in the latest response that had one. Clones share it.
+    /// The index that the cluster's log of commands has reached, from the latest response that
+    /// reported it. Clones share it.
     log_index: Arc<Mutex<Option<u64>>>,
-    /// Since when all responses have been stale. Clones share it.
+    /// Since when all responses have been stale, or `None` if the latest one was not. Clones share
+    /// it.
     stale_since: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -139,7 +141,7 @@ impl Client {
         }
     }
 
-    /// Returns a client for requests that the command log does not deduplicate, or after which the
+    /// Returns a client for requests whose repetition the cluster cannot detect, or after which the
     /// agent exits. It sends each request once.
     pub(crate) fn without_retries(&self) -> Self {
         Self {
@@ -272,11 +274,13 @@ impl Client {
             }
         };
 
-        // The agent refuses a retry that differs from the first attempt. A run with `--request-id`
-        // reads the object again, so the parameters and a body that is derived from the object may
-        // differ. The agent then compares the *intent* instead: a digest of the command line and
-        // `input`. A body without parameters is the user's own input, such as the content of a
-        // file, and needs no intent.
+        // The agent refuses a retry that differs from the first attempt. But a second run with
+        // `--request-id` reads the object again, and may build another request from it. The client
+        // therefore sends an *intent*, a digest of the command line and `input`, which the agent
+        // compares instead.
+        //
+        // A body without query parameters is the user's own input, such as the content of a file,
+        // and needs no intent.
         let is_user_input = body.is_some() && !path.contains('?');
         let intent = if is_user_input {
             None

@@ -1,7 +1,15 @@
 //! `peer node add`: installs the agent on hosts over SSH, and joins them to the cluster.
 //!
-//! A host undoes its changes when its shell closes, unless the command has *committed* them. A host
-//! must *prove* that it has the key of the node that it reports (see [`super::proof`]).
+//! `prepare` first checks all hosts. Then, for one host at a time, the command:
+//!
+//! 1. installs the agent, and starts it with a single-use join token;
+//! 2. waits until the node is healthy;
+//! 3. makes the host *prove* that it has that node's key, because a host could report any node (see
+//!    [`super::proof`]);
+//! 4. sets the node's labels;
+//! 5. *commits* the changes. Until then, the host undoes them when its shell closes.
+//!
+//! If a host fails, its token is revoked, and a node that has joined with that token is removed.
 
 mod prepare;
 

@@ -65,7 +65,8 @@ async fn close_all(mut shells: Vec<HostShell>, console: &mut Console) {
 /// Waits until the node has been healthy for `stable_for`, and returns its status. `cluster` is the
 /// agent that must confirm this. It is `None` for the first node of a new cluster.
 ///
-/// The status is the host's own claim. The caller must check that it names the expected node.
+/// The status comes from the host, which is not trusted. The caller must check that it names the
+/// expected node.
 async fn wait_until_healthy(
     shell: &mut HostShell,
     cluster: Option<&Client>,

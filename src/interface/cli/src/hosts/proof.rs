@@ -7,8 +7,10 @@
 //!
 //! - The proof uses the same shell as the secrets that follow it. Another SSH connection to the
 //!   same destination could reach another machine.
-//! - An agent signs only for clients of its socket, so a host cannot relay the challenge to it.
-//! - A locked agent cannot sign. The proof must therefore precede a restart.
+//! - An agent signs only for clients of its socket, so a host cannot get the signature from another
+//!   node's agent.
+//! - The proof precedes a restart. With autolock, a restarted agent cannot sign until it has
+//!   received the unlock key.
 
 use super::shell::HostShell;
 use crate::client::Client;
@@ -47,8 +49,8 @@ pub async fn run(
     console.line(&response.signature)
 }
 
-/// Checks that the host has the current signing key of the member `id`, which may be the host's own
-/// claim. Returns the cluster's current record of that member.
+/// Checks that the host has the current signing key of the member `id`. The id need not be trusted,
+/// so it may come from the host. Returns the cluster's current record of that member.
 pub(super) async fn verify_host(
     shell: &mut HostShell,
     id: &str,

@@ -9,7 +9,7 @@
 //! 4. When the input ends, the script undoes its changes, sends a last reply and exits. To keep the
 //!    changes, the caller *commits* them first, with the step `commit_node` or `commit_upgrade`.
 //!
-//! If the start or an upload fails, the script exits. Their replies' status needs no check.
+//! If the start or an upload fails, the script exits. A reply to either therefore means success.
 
 use super::release::ReleaseFile;
 use crate::console::Console;

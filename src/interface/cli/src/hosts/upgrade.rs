@@ -1,10 +1,14 @@
 //! `peer cluster upgrade`: replaces the agents one at a time over SSH.
 //!
-//! The leader is last, so that the cluster needs only one election.
+//! Each host runs a script in a root shell, and a *step* calls one of its functions. The command
+//! has three stages:
 //!
-//! Each host runs a script in a root shell, and a *step* calls one of its functions. The script
-//! restores the old binary when the shell closes, unless the upgrade was *committed*. A host is not
-//! trusted, so it must first prove that it has the node's key.
+//! 1. It checks every host. A host is not trusted, so it must prove that it has its node's key.
+//! 2. It uploads the release to every host. No agent has changed so far.
+//! 3. It restarts one agent after the other, and *commits* each upgrade once the node is healthy.
+//!    Without a commit, the script restores the old binary when the shell closes.
+//!
+//! The leader is last, so that the cluster needs only one election.
 
 use super::proof;
 use super::release::{self, ReleaseFile};
@@ -24,8 +28,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long an upgraded node must stay healthy. It exceeds a grant of the lease, after which a
-/// restarted voter takes part in elections again.
+/// How long an upgraded node must stay healthy. It exceeds the time that a restarted node waits
+/// before it votes in leader elections again.
 const STABLE_FOR: Duration = Duration::from_secs(4);
 /// How long the cluster may be unhealthy between two nodes, for example during an election.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,5 @@
-//! Detects a rollback that would repeat the work of a one-shot task or of a job.
+//! Detects a rollback that would repeat the work of a job, or of a *one-shot* service: one whose
+//! tasks run to completion and are not restarted.
 
 use crate::client::{ApiError, Client, with_query};
 use crate::list::encode_filters;

@@ -1,8 +1,5 @@
-//! The cutover of a move: Swarm's tasks stop, and peer's remaining tasks start.
-//!
-//! The late services move first. peer takes the ports of the early services at that moment: before
-//! it, only Swarm's tasks can reach the late services, and afterwards only peer's can. The early
-//! services stop in Swarm last, when they no longer receive connections.
+//! The second half of a move from Swarm to peer: Swarm's tasks stop, and peer's remaining tasks
+//! start.
 //!
 //! - A *group* is a set of stacks that move together, because they share a network or storage.
 //! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
@@ -11,6 +8,15 @@
 //!   has the *phase* of the move, and the earlier replica count and placement.
 //! - A service is *unmoved* until Swarm is requested to stop it, and *unfinished* until its move is
 //!   complete.
+//!
+//! The early services already run on peer. The remaining steps are:
+//!
+//! 1. Swarm is requested to stop the late services.
+//! 2. peer takes the ports of the early services. Tasks reach only the services of their own
+//!    cluster, so the clients must switch when the late services do.
+//! 3. Each late service starts on peer once it has stopped in Swarm.
+//! 4. The early services stop in Swarm, where they no longer receive connections.
+//! 5. The journal entries record that the move is complete.
 
 mod stopping;
 
@@ -45,6 +51,7 @@ pub async fn cut_over(
     let swarm = &migration.swarm;
     let name = group.name();
 
+    // Check all services before stopping any, so that an outdated plan interrupts nothing.
     for service in group.unmoved() {
         check_unchanged(swarm, service).await?;
         check_data_nodes(swarm, service).await?;
@@ -70,6 +77,7 @@ pub async fn cut_over(
         wait_until_running(&migration.peer, service, &deadline).await?;
     }
 
+    // Swarm's early tasks may still have open connections. Give those time to end.
     handover::wait_until_drained(migration, &early, Owner::Peer, console).await?;
 
     // An early service without a phase still runs in Swarm.
@@ -78,6 +86,8 @@ pub async fn cut_over(
         stop_in_swarm(swarm, service).await?;
     }
 
+    // An agent may be unable to open a port until Swarm's tasks have stopped, so wait for the tasks
+    // first.
     let deadline = stop_deadline(group);
     for service in &early {
         while !has_stopped(swarm, service).await? {

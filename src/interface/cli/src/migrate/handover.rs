@@ -1,7 +1,8 @@
-//! The handover of ingress ports between the two clusters.
+//! The handover of ingress ports between Swarm and peer during a migration.
 //!
-//! A label on peer's service names the *owner* of its ports. Each agent follows it while Swarm also
-//! forwards a port, and reports the port as blocked for as long as Swarm serves it.
+//! While both clusters publish a port, a label on peer's service names its *owner*: the cluster
+//! that receives new connections. Each agent routes by that label. It reports the port as blocked
+//! for as long as Swarm serves it, which shows this command whether a handover has taken effect.
 
 use super::Migration;
 use super::cluster_client::{Deadline, POLL_INTERVAL};

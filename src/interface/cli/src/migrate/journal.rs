@@ -1,12 +1,13 @@
 //! The journal of a migration: one label on each Swarm service that was stopped.
 //!
-//! The label is written in the same update that stops the service, and removed in the last update
-//! of its revert. It holds the two fields that the migration changes: the replica count and the
-//! placement.
+//! - A *group* is a set of stacks that move together, because they share a network or storage.
+//! - A *revert* moves them from peer back to Swarm.
+//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
+//!   nodes*.
 //!
-//! A *group* is a set of stacks that move together, because they share a network or storage. A
-//! *revert* moves them back to Swarm. *Local data* is in volumes or host paths that exist only on a
-//! service's nodes, its *data nodes*.
+//! The label is written in the same update that stops the service, and removed in the last update
+//! of its revert. It holds the progress of the move, and the original values of the two fields that
+//! the migration changes: the replica count and the placement.
 
 use super::cluster_client::ClusterClient;
 use crate::error::CliError;

@@ -1,18 +1,5 @@
 //! `peer migrate`: moves the services of a running Swarm to peer, on the same machines.
 //!
-//! Invariants:
-//!
-//! - Swarm's task and peer's task never use one volume at the same time.
-//! - A task with local data starts only on the node that has the data, in both directions.
-//! - Every step can be repeated. All progress is stored in the two clusters, so a killed command
-//!   resumes on any manager.
-//!
-//! `cluster_client` is the client of either cluster, and `journal` records a service's progress in
-//! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
-//! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
-//! move one group of stacks, and `revert` moves it back. `handover` passes ingress ports between
-//! the clusters. `lock` excludes commands on other managers. `steps` has the three commands.
-//!
 //! # Terms
 //!
 //! - A *machine* is a host that is a node of both clusters.
@@ -33,6 +20,21 @@
 //! - A service has *local data* if it uses volumes or writes to host paths that exist only on its
 //!   nodes. Those are its *data nodes*. A *binding* is peer's record of the node that has a volume,
 //!   which keeps the volume's task there.
+//!
+//! # Invariants
+//!
+//! - Swarm's task and peer's task never use one volume at the same time.
+//! - A task with local data starts only on the node that has the data, in both directions.
+//! - Every step can be repeated. All progress is stored in the two clusters, so a killed command
+//!   resumes on any manager.
+//!
+//! # Modules
+//!
+//! `cluster_client` is the client of either cluster, and `journal` records a service's progress in
+//! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
+//! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
+//! move one group of stacks, and `revert` moves it back. `handover` passes ingress ports between
+//! the clusters. `lock` excludes commands on other managers. `steps` has the three commands.
 
 mod cluster_client;
 mod cutover;
@@ -174,8 +176,8 @@ pub async fn run(
         return run_step(args, socket, client, None, console).await;
     }
 
-    // A command that has lost the lock ends like a killed one. A revert would undo the work of the
-    // command that has taken over.
+    // If the lock is lost, the step ends at once, without its usual revert. That would undo the
+    // work of the command that has taken over.
     let lock = SwarmLock::acquire(&swarm).await?;
     let result = tokio::select! {
         result = run_step(args, socket, client, Some(lock.clone()), console) => result,
@@ -244,6 +246,8 @@ async fn run_step(
 
 /// Excludes other commands on this manager by locking the directory of the engine's socket. Unlike
 /// the [`SwarmLock`], this lock does not expire while a prompt is open.
+///
+/// The lock lasts until the returned file is dropped. `None` means that nothing was locked.
 fn lock_manager(socket: &Path) -> Result<Option<File>, CliError> {
     // If the directory cannot be opened, the first request reports that.
     let Some(directory) = socket.parent().and_then(|parent| File::open(parent).ok()) else {

@@ -1,16 +1,14 @@
 //! Copies node settings, networks, configs and secrets from Swarm to peer.
 //!
-//! Both clusters have managers and workers: peer's API reports a full node as a manager. A machine
-//! can have different roles in the two, and roles are not copied. The plan then *rewrites* a
-//! constraint on `node.role` to one on the label [`ROLE_LABEL`], which holds the machine's role in
-//! Swarm.
+//! - A *machine* is a host that is a node of both clusters.
+//! - An *unmoved* service is one that the migration has not stopped in Swarm yet.
 //!
-//! A service's *data* is what it has written to local volumes and host paths. If the plan uses a
-//! constraint to keep the tasks with that data, and the data is on several nodes, those nodes get
-//! the service's *data label*.
+//! Nodes also get two kinds of labels, which the services' constraints on peer refer to:
 //!
-//! A *machine* is a host that is a node of both clusters. An *unmoved* service is one that the
-//! migration has not stopped in Swarm yet.
+//! - [`ROLE_LABEL`] holds the machine's role in Swarm. Roles are not copied, so if they differ, a
+//!   constraint on `node.role` uses this label instead.
+//! - A service's *data label* marks the nodes that have its volumes or host paths. It is used only
+//!   if a constraint must keep the tasks with their data on several nodes.
 
 use super::cluster_client::{ClusterClient, POLL_INTERVAL};
 use super::nodes::{Machine, ROLE_LABEL};

@@ -1,13 +1,19 @@
-//! The steps of a move that interrupt nothing: pulling images, starting the early services, and
-//! binding volumes.
+//! The first half of a move from Swarm to peer, which interrupts nothing.
 //!
-//! An *early* service starts on peer while Swarm still runs it. A *late* service starts only after
-//! Swarm has stopped it, so its image is pulled in advance. To *bind* a volume is to record on peer
-//! which node has its data. It is unrelated to bind mounts.
+//! - A *group* is a set of stacks that move together. It is *interrupted* if an earlier command has
+//!   stopped some of its services in Swarm and has not finished.
+//! - A service is *unmoved* until Swarm is requested to stop it. Its `journal.running` is the
+//!   number of its tasks that ran in Swarm.
+//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
+//!   before it starts in the other.
 //!
-//! A *group* is a set of stacks that move together. A service is *unmoved* until Swarm is requested
-//! to stop it. A group is *interrupted* if an earlier command has stopped services in Swarm and has
-//! not finished. `journal.running` is the number of a service's tasks that ran in Swarm.
+//! The steps are:
+//!
+//! 1. Start the early services on peer.
+//! 2. Pull the images of the late services, to shorten their interruption.
+//! 3. Wait for the tasks of the early services.
+//! 4. *Bind* the volumes: record on peer which node has the data of each. This is unrelated to bind
+//!    mounts.
 
 mod pull;
 

@@ -1,8 +1,4 @@
-//! Moves a group back to Swarm, from any point of a move or of an earlier revert.
-//!
-//! The order mirrors a move. The early services start in Swarm, the late services move, and the
-//! early services leave peer last. A service keeps its journal entry until its copy is removed, so
-//! that a later revert finds the copy.
+//! Moves services from peer back to Swarm, from any point of a move or of an earlier revert.
 //!
 //! - A *group* is a set of stacks that move together, because they share a network or storage.
 //! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
@@ -10,6 +6,16 @@
 //! - A service's *copy* is the service that the migration has created for it on peer.
 //! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
 //!   has the *phase* of the move, and the earlier replica count and placement.
+//!
+//! The order mirrors a move, so that only the late services are interrupted:
+//!
+//! 1. The early services start in Swarm, while their copies serve the requests.
+//! 2. The late services stop on peer, and start in Swarm.
+//! 3. Swarm gets the ports of the early services back. `PortReturn` explains when.
+//! 4. The copies of the early services are removed, after a wait for their open connections.
+//!
+//! A service keeps its journal entry until its copy is removed, so that a later revert finds the
+//! copy.
 
 mod checks;
 mod early;
@@ -65,13 +71,14 @@ pub async fn revert(
     let Migration { swarm, peer, .. } = migration;
     let name = group.name();
 
+    // A killed revert may have left nodes paused, where Swarm would start no task.
     resume_paused_nodes(swarm).await?;
     check_no_conflicts(peer, services).await?;
 
-    // The plan is outdated if this command has moved the group.
+    // Read Swarm again, because the plan is outdated if this command has moved the group.
     let state = read_swarm_state(migration, services).await?;
 
-    // After this, a concurrent move keeps no new service on peer.
+    // Mark the services first. A concurrent move fails when it finds this phase.
     for service in &state.journaled {
         journal::set_phase(swarm, &service.plan.name, Phase::Reverting).await?;
     }
@@ -89,7 +96,7 @@ pub async fn revert(
 
     stop_on_peer(peer, group, &late_copies, console).await?;
 
-    // This must be read before the ports return to Swarm.
+    // This depends on which cluster has the ports, so it must precede their return to Swarm.
     let must_drain = may_have_connections(migration, &state, &early_copies).await?;
 
     let port_return = if has_early_tasks(swarm, &state, is_running).await? {
@@ -124,6 +131,7 @@ pub async fn revert(
         restore(swarm, service).await?;
     }
 
+    // An interrupted move may have left its temporary services behind.
     remove_pull_services(peer).await?;
     secret_reader::remove(swarm).await?;
 

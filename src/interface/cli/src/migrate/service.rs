@@ -40,7 +40,7 @@ pub struct ServicePlan {
     pub spec: ServiceSpec,
     /// `spec` as peer reads it, with placeholders for those ids. `None` if peer refuses it.
     pub parsed: Option<model::ServiceSpec>,
-    /// The entry that Swarm has, or that it gets when the service is stopped.
+    /// The journal entry that Swarm has, or that it gets when the service is stopped.
     pub journal: Journal,
     /// The phase of the entry that Swarm has. `None` while Swarm still runs the service.
     pub phase: Option<Phase>,

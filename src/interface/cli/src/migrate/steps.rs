@@ -1,12 +1,12 @@
-//! The three commands: `peer migrate`, `peer migrate revert` and `peer migrate finalize`.
+//! The three commands of a migration:
 //!
-//! Each checks the plan, prints it, prompts for confirmation and then acts. A *move* takes services
-//! from Swarm to peer, and a *revert* takes them back. To *finalize* is to remove the stopped
-//! services from Swarm.
+//! - `peer migrate` *moves* services from Swarm to peer.
+//! - `peer migrate revert` takes them back.
+//! - `peer migrate finalize` removes the stopped services from Swarm.
 //!
-//! A *group* is a set of stacks that move together, because they share a network or storage. It is
-//! *interrupted* if an earlier command has stopped some of its services in Swarm and has not
-//! finished.
+//! Each checks the plan, prints it, prompts for confirmation and then acts on whole groups. A
+//! *group* is a set of stacks that share a network or storage. It is *interrupted* if an earlier
+//! command has stopped some of its services in Swarm and has not finished.
 
 use super::journal::{self, Phase};
 use super::plan::{Group, Progress};

@@ -1,4 +1,8 @@
 //! The progress lines and the result of a canary release.
+//!
+//! A release gives the new revision a share of the traffic in each of its *steps*. The *verdict* is
+//! the result of comparing that traffic with the stable revision's. A release that has passed all
+//! steps is *promoted*.
 
 use super::display::{CANARY_LINE, ProgressDisplay};
 use crate::canary;
@@ -123,7 +127,7 @@ impl CanaryProgress {
     }
 
     /// Returns the error for a release that was aborted or rolled back. `reason` is the rollout's
-    /// message, which names a failed task.
+    /// message, which names a failed task. Returns `None` if there is no such release.
     pub fn failure(&self, service: &str, reason: &str) -> Option<CliError> {
         let status = self.status.as_ref()?;
         let history =

@@ -9,7 +9,7 @@ use peer_api_types::{Service, UpdateState};
 use peer_model::spec::DEFAULT_MONITOR;
 use std::time::{Duration, Instant};
 
-/// How long after the countdown the display mentions that the verdict is still outstanding.
+/// How long after the countdown the display mentions that the leader has not reported a result yet.
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 
 /// The countdown of one service. It starts when the last task starts running.

@@ -1,5 +1,7 @@
-//! Counts of a service's up-to-date tasks. One task is counted per slot, or per node for a
-//! global service. The counts are only displayed, and never end a wait.
+//! The task counts and progress lines that a command shows while it waits for a service.
+//!
+//! Only tasks with the service's current spec count: one per slot (a replica's position), or one
+//! per node for a global service. The counts are only displayed, and never end a wait.
 
 use super::display::{Bar, OVERALL_LINE, ProgressDisplay};
 use crate::tasks::error;
@@ -380,8 +382,8 @@ fn is_ignored(state: &TaskState) -> bool {
 #[derive(PartialEq, PartialOrd)]
 struct Advancement {
     desired_rank: u64,
-    /// The last attempt of a finished task has the same desired state as its earlier attempts.
-    /// This field makes it sort before them.
+    /// The API lists each restart of a task, or *attempt*, as a task of its own. Once the restarts
+    /// are exhausted, all have the same desired state. This field sorts the last attempt first.
     is_not_last_attempt: bool,
     observed_rank: u64,
 }

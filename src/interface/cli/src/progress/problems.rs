@@ -1,4 +1,4 @@
-//! The errors that keep the tasks of a service from running, as a wait has observed them.
+//! The errors that keep a service's tasks from running, collected while a command waits for them.
 
 use super::ProgressDisplay;
 use super::counts::MAX_ERROR_CHARS;

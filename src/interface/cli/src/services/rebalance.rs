@@ -1,4 +1,7 @@
-//! `peer service rebalance`.
+//! `peer service rebalance`: evens out the tasks of services over the nodes.
+//!
+//! The cluster chooses the moves and performs them. The command prints them, and waits until they
+//! are done.
 
 use super::flags::WaitArgs;
 use crate::client::{Client, POLL_INTERVAL, service_path};

@@ -33,7 +33,7 @@ impl RunningTask {
     }
 
     /// Returns the path of a container route. It uses the task's id, because the container's id is
-    /// only a claim of the task's node.
+    /// only a report from the task's node.
     pub fn container_path(&self, action: &str) -> String {
         format!("/containers/{}/{action}", percent_encode(&self.id))
     }

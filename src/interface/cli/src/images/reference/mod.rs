@@ -1,4 +1,8 @@
 //! Image references: default tags, and their resolution to digests.
+//!
+//! To *pin* an image is to look up its digest in the registry and add it to the spec, so that all
+//! nodes run the same image. The lookup also determines whether the cluster needs the user's
+//! registry credentials.
 
 mod credentials;
 
@@ -43,11 +47,12 @@ pub fn is_same_or_pinned(deployed: &str, image: &str) -> bool {
 /// When the cluster receives the user's registry credentials, which it then stores for its pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CredentialPolicy {
-    /// They serve only for lookups. This is the default of Swarm's commands.
+    /// The cluster never stores them; they serve only for lookups. This is the default of Swarm's
+    /// commands.
     Never,
-    /// The registry refuses the image without them. This is the default of `peer deploy`.
+    /// Only if the registry refuses the image without them. This is the default of `peer deploy`.
     WhenNeeded,
-    /// The command has `--with-registry-auth`.
+    /// For every image, because the command has `--with-registry-auth`.
     Always,
 }
 
@@ -122,7 +127,8 @@ impl Registries {
         })
     }
 
-    /// Returns the credentials to send with a service that has `image`. Call [`Self::pin`] first.
+    /// Returns the credentials to send with a service that has `image`. Returns `None` if there are
+    /// none, or if the policy withholds them. Call [`Self::pin`] first.
     pub fn auth_to_send(&mut self, image: &str) -> Result<Option<String>, CliError> {
         let lookup = self.lookups.get(image);
         let is_needed = lookup.is_some_and(|lookup| lookup.needs_credentials);

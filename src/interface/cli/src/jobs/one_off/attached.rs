@@ -1,4 +1,8 @@
-//! Relays the standard streams of a one-off command, and waits for its result.
+//! The client's side of `peer run`, unless the command is detached.
+//!
+//! The client waits for the container, attaches to it, and only then starts it, so that no output
+//! is lost. It relays the standard streams, and attaches again if the connection breaks. Finally it
+//! waits for the result in the command's *run*, which is the cluster's record of this execution.
 
 use super::signals::SignalSender;
 use super::task::{Connection, Preparation, PreparedTask, wait_until_prepared};
@@ -107,6 +111,7 @@ impl AttachedCommand<'_> {
                 Ok(SessionEnd::OutputEnded) if task.exits_soon(self.client).await => {
                     return Ok(output);
                 }
+                // The output has ended although the command still runs, so the connection broke.
                 Ok(SessionEnd::OutputEnded) => {}
                 Err(error) => match error.kind() {
                     ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {}
@@ -157,8 +162,8 @@ impl AttachedCommand<'_> {
         Ok(None)
     }
 
-    /// Returns the run's result if it has no exit code. Otherwise the output ends by itself, after
-    /// a time that depends on its reader, and this never completes.
+    /// Completes only if the run ends without an exit code, for example because the container never
+    /// started. After an exit, the output ends by itself, and a slow reader must not be cut off.
     async fn result_without_exit(&self) -> Result<RunStatus, CliError> {
         let run = self.reference.result(self.client, |_| {}).await?;
         if run.exit_code.is_some() {

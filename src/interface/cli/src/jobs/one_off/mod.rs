@@ -12,8 +12,8 @@
 //! # Invariants
 //!
 //! - Unless the command is detached, stdout has only the command's output.
-//! - Exit status 0 needs the run's committed result. Without a terminal, it also needs all of the
-//!   output, which may be a database's dump.
+//! - Exit status 0 requires that the cluster has recorded the run as successful. Without a
+//!   terminal, it also needs all of the output, which may be a database's dump.
 
 mod attached;
 mod signals;

@@ -1,14 +1,17 @@
 //! Decides when a service has stopped in one cluster, so that it may start in the other. A move to
 //! peer and a revert to Swarm both use these rules.
 //!
-//! A service may start once its old tasks have stopped, as have those of the services that share
-//! its storage, and no container uses its volumes.
-//!
 //! - A *group* is a set of stacks that move together, because they share a network or storage.
 //! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
 //!   nodes*.
 //! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
 //!   there.
+//!
+//! A service may start once all of these hold:
+//!
+//! 1. Its old tasks have stopped.
+//! 2. The old tasks of the services that share its storage have stopped.
+//! 3. No container uses its volumes.
 
 use super::RELEASE_TIMEOUT;
 use crate::error::CliError;

@@ -64,8 +64,8 @@ pub(super) async fn start_when_stopped(
 ) -> Result<(), CliError> {
     // The copies whose tasks may still run on peer.
     let mut stopping: Vec<&ServicePlan> = copies.to_vec();
-    // A late service is `waiting` until peer has released it. If it has a journal entry, it is then
-    // `started` in Swarm.
+    // A late service is `waiting` until its copy has stopped. It is then `started` in Swarm, unless
+    // it has no journal entry, which means that Swarm never stopped it.
     let mut waiting: Vec<&ServicePlan> = services.to_vec();
     waiting.retain(|service| service.is_late());
     let mut started: Vec<&ServicePlan> = Vec::new();

@@ -1,6 +1,7 @@
 //! Starts each replica of a service in Swarm on its *data node*, the node that has its data.
 //!
-//! Swarm has no volume bindings. The service is therefore scaled up one replica at a time, under
+//! This is a step of moving a service from peer back to Swarm. Unlike peer, Swarm does not record
+//! which node has a volume. The service is therefore scaled up one replica at a time, under
 //! temporary constraints. Swarm keeps a running task if only the constraints change and its node
 //! satisfies the new ones, so restoring the original spec afterwards restarts nothing.
 

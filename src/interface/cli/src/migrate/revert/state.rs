@@ -61,6 +61,7 @@ pub(super) async fn read_swarm_state<'a>(
         let spec = current.map(|current| current.spec).unwrap_or_default();
         let entry = Journal::read(&spec)?;
 
+        // Swarm has not stopped this service, or an earlier revert has started it again.
         if entry.is_none() || !journal::is_stopped(&spec) {
             state
                 .busy_volumes
@@ -124,7 +125,8 @@ async fn data_nodes(
 /// Returns those of `services` that the migration has created on peer.
 ///
 /// A service of the same name counts if Swarm's service has a journal entry, or if its
-/// [`SOURCE_LABEL`] names Swarm's service. The label alone is not enough: a deploy removes it.
+/// [`SOURCE_LABEL`] names Swarm's service. The label cannot be the only test, because a deploy
+/// removes it.
 pub(super) async fn find_copies<'a>(
     peer: &ClusterClient,
     services: &[&'a ServicePlan],

@@ -1,7 +1,5 @@
-//! Finds the nodes that have a service's local data, and keeps its tasks on them.
-//!
-//! A task *claims* the local volumes that belong to its slot alone, and peer binds those to one
-//! node. For any other local data, the plan adds a constraint.
+//! Finds the nodes that have a Swarm service's local data, and keeps its tasks on them after the
+//! move to peer.
 //!
 //! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
 //!   nodes*.
@@ -11,6 +9,9 @@
 //! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
 //!   has the *phase* of the move, and the earlier replica count and placement.
 //! - A *problem* prevents the migration, and a *difference* is only reported.
+//!
+//! A local volume that only one replica uses gets a binding. If a service has local data but no
+//! such volume, the plan adds a placement constraint instead.
 
 use super::{ServicePlan, running_replicas};
 use crate::migrate::cluster_client::may_have_container;
@@ -177,7 +178,8 @@ impl ServicePlan {
 /// Returns the names of the local volumes of all replicas. `replicas` is `None` for a global
 /// service.
 fn local_volumes(parsed: &model::ServiceSpec, replicas: Option<u32>) -> BTreeSet<String> {
-    // A single replica claims all of its local volumes, so its claims list their names.
+    // `claimed_volumes` omits the volumes that replicas share. With a single replica, none is
+    // shared, so it returns them all.
     let single = model::ServiceSpec {
         mode: Mode::Replicated(1),
         ..parsed.clone()
@@ -198,8 +200,9 @@ fn claimed_volumes(
 ) -> Vec<String> {
     let claims = parsed.volume_claims(current, PublicId::from_u128(0), Slot::Replica(slot));
 
-    // Several tasks can each have their own copy of a volume, and a directory that is only read is
-    // usually on every node.
+    // A *claim* is one named volume or host directory of the task. Unless it is exclusive, it is
+    // bound only if it is a single replica's volume: several replicas can each have their own copy,
+    // and a directory that is only read is usually on every node.
     let is_single = current.mode == Mode::Replicated(1);
     claims
         .into_iter()
