@@ -1,11 +1,16 @@
-//! The guarantees of each route: the barrier that precedes it, and the result of a retry.
+//! The guarantees of each route: how current the state is that it reads, and the result of a retry.
 //!
-//! A *barrier* waits until this node has applied every change that was committed before. A handler
-//! that runs after it resolves names on the current state, and reads the client's earlier writes.
+//! - A *command* is one change that the leader commits.
+//! - A *barrier* waits until this node has applied every change that was committed before. A
+//!   handler that runs after it resolves names on the current state, and reads the client's earlier
+//!   writes.
+//! - A *ticket* is the client's id for a command, from the header `Peer-Request-Id`. Its `since` is
+//!   set if an earlier attempt may have been sent.
+//! - A *fingerprint* is a digest that identifies a request's content. `headers` computes it, and
+//!   parses the ticket.
 //!
-//! A *command* is one change that the leader commits. A *ticket* is the client's id for it, from
-//! the header `Peer-Request-Id`. Its `since` is set if an earlier attempt may have been sent.
-//! `headers` parses it, and computes the *fingerprint* that identifies the request's content.
+//! `admit` waits for the route's barrier, and `Admitted::run` then runs the handler. If that fails,
+//! the response is replaced by the result of an earlier attempt, if there is one.
 //!
 //! # Invariants
 //!
@@ -34,7 +39,8 @@ use peer_operations::agent_handle::{self, ClientOptions};
 pub enum Consistency {
     /// Needs no quorum, and never waits for one.
     Local,
-    /// Reads operators' objects. Without a quorum, the response is marked as stale.
+    /// Reads objects that operators change, such as services. Without a quorum, the response is
+    /// marked as stale.
     Read,
     /// Changes the cluster with one command.
     Command(RetryReply),
@@ -189,8 +195,12 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
 }
 
 /// Returns the result of an earlier attempt with the client's ticket, in place of sending a
-/// command. Returns `None` if no such attempt has taken effect or ever will, or if the handler has
-/// already sent its command, whose reply covers the earlier attempts.
+/// command. For a retry, this also prevents an undecided attempt from taking effect later.
+///
+/// Returns `None` in two cases:
+///
+/// - No earlier attempt has taken effect, or ever will.
+/// - The handler has already sent its command, whose reply covers the earlier attempts.
 pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestError> {
     let options = agent_handle::client_options();
     let Some(ticket) = options.ticket else {

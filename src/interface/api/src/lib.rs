@@ -1,16 +1,18 @@
 //! The Docker Engine API for nodes, services and tasks, plus extensions under `/peer`.
 //!
-//! Handlers make no decisions about the cluster. They parse the request, read a snapshot or
-//! submit a request to the core, and render the result with the types of `peer-api-types`. All
-//! other requests are forwarded to the local Docker Engine, so this API is a superset of Docker's.
-//! A forwarded request or its response changes only where it refers to a cluster network.
+//! Handlers make no decisions about the cluster. They parse the request, read a snapshot or submit
+//! a request to the core (the agent's state machine), and render the result with the types of
+//! `peer-api-types`. Requests without a handler are forwarded to the local Docker Engine, so this
+//! API is a superset of Docker's. A forwarded request or its response changes only where it refers
+//! to a cluster network.
 //!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
 //!   [`relay`]. `mode_switch` selects its `standby` or `router`, depending on whether the node is a
 //!   member of a cluster. [`http_server`] has their limits.
 //! - Routes: [`routes`] has the table with each route's permission, consistency and handler.
 //! - Permissions: `access` checks every request of a `caller` before it is routed.
-//! - Consistency: `consistency` puts a barrier before each route that reads or changes the cluster.
+//! - Consistency: before a route reads or changes the cluster, `consistency` waits until this node
+//!   has applied the committed changes.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
 //! - Containers of tasks on any node: `containers`.

@@ -1,4 +1,6 @@
-//! The streams that a worker opens to a full node for its TCP API and its dashboard.
+//! The streams that a worker opens to a full node: to pass on a connection to its TCP API, or to
+//! get a certificate for its dashboard. A worker is not trusted, and lacks the key of the cluster's
+//! CA.
 //!
 //! A worker does not terminate the TLS connections of API clients. It copies their bytes to a full
 //! node, so it can neither read nor forge their requests. It never repeats a request: if the relay

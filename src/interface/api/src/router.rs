@@ -1,4 +1,7 @@
-//! Passes each request of a cluster member through the checks to the handler of its route.
+//! The path of each request on a node that is a member of a cluster.
+//!
+//! `access` checks the request first. If it concerns a task's container on another node,
+//! `containers` forwards it there. Any other request goes to the handler of its route.
 
 use super::containers::{self, Dispatched};
 use super::handlers::networks;

@@ -5,9 +5,9 @@
 //! connections (`exec -it`). A worker passes each connection on to a full node through
 //! [`crate::relay`].
 //!
-//! A connection holds a *slot* during its handshake. When all slots are taken, a newer connection
-//! may *evict* it. After the handshake it holds a permit instead, and `connection` serves its
-//! requests.
+//! Handshakes and authenticated connections have separate limits. During its handshake, a
+//! connection holds a *slot*. When all slots are taken, a newer connection may *evict* it, which
+//! closes it. Once authenticated, it cannot be evicted, and `connection` serves its requests.
 
 mod connection;
 
@@ -154,7 +154,8 @@ impl TlsServer {
         }
     }
 
-    /// Serves a relay stream of the node `worker` at `ip`.
+    /// Serves a stream on which the node `worker` at `ip` passes on a client's connection, or
+    /// requests its dashboard's certificate.
     pub async fn serve_relay(
         &self,
         worker: NodeId,
@@ -291,7 +292,8 @@ impl TlsServer {
         let client = chain.and_then(|chain| ClientIdentity::from_cert(chain.first()?));
         let client = client.context("not a client certificate")?;
 
-        // Another node may have issued the certificate a moment ago.
+        // Another node may have issued the certificate a moment ago. `is_current` waits until this
+        // node has applied the committed changes, so a second lookup can find it.
         let mut role = clients::role_of(&self.api, &client).await;
         if role.is_err() && consistency::is_current(&self.api).await {
             role = clients::role_of(&self.api, &client).await;

@@ -1,10 +1,13 @@
 //! The permission check that every request passes before it is routed.
 //!
-//! The check applies the [`Permission`] and the [`Scope`] of the request's route. It passes the
-//! same [`Route`] on to the router.
+//! A request passes these steps:
 //!
-//! A route's *barrier* waits until this node has applied the committed changes. A *relayed* request
-//! comes from a client of a worker's TCP API, which the worker has passed on to this node.
+//! 1. The [`Permission`] and the [`Scope`] of its route are checked. A *relayed* request, which a
+//!    worker has passed on from its TCP API, may use fewer routes.
+//! 2. It waits for the route's *barrier*, if any: until this node has applied the committed
+//!    changes. Those may revoke the client's certificate, so that is checked again.
+//! 3. The router receives the request with the same [`Route`].
+//! 4. If the client is read-only, sensitive fields are removed from the response.
 
 mod redact;
 

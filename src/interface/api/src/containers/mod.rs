@@ -49,7 +49,8 @@ struct Destination {
     node: NodeId,
     /// The id of the container or the exec instance in that node's engine.
     id: String,
-    /// The task's name for the audit log. `None` for an exec instance, whose creation has an entry.
+    /// The task's name for the audit log. `None` for an exec instance, which was audited when it
+    /// was created.
     task_name: Option<String>,
 }
 

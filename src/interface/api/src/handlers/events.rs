@@ -2,8 +2,11 @@
 //!
 //! Cluster events continue while the engine is unreachable, and the engine stream reconnects
 //! automatically. The engine's events about networks are translated, so that they refer to cluster
-//! networks and not to their local bridges. A request that can match no cluster event and no event
-//! about a network is forwarded unmodified.
+//! networks and not to the engine's own networks that implement them. A request that can match no
+//! cluster event and no event about a network is forwarded unmodified.
+//!
+//! With `since` or `until`, the past events of both sources come first, sorted by time. `forwarder`
+//! then sends the new ones.
 
 mod forwarder;
 mod params;

@@ -1,4 +1,6 @@
-//! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings.
+//! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings. A
+//! *route* sends the HTTP requests for a host and a path to a service, and the *edge* is the
+//! listeners that serve the routes on each node.
 
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
@@ -220,6 +222,7 @@ fn acme_change(body: TlsSettingsUpdate) -> Result<AcmeSettingsChange, ApiError> 
             .map_err(|error| ApiError::invalid_field("AcmeCa", error))?;
     }
 
+    // `None` keeps the external account binding (EAB), and `Some(None)` removes it.
     let eab = match (body.acme_eab_key_id, body.acme_eab_hmac_key) {
         (None, None) => None,
         (key_id, key) => Some(parse_eab(
@@ -237,7 +240,8 @@ fn acme_change(body: TlsSettingsUpdate) -> Result<AcmeSettingsChange, ApiError> 
     })
 }
 
-/// Parses an external account binding. Returns `None` if both parts are empty.
+/// Parses an external account binding. Returns `None` if both parts are empty, which requests its
+/// removal.
 fn parse_eab(key_id: String, key: &str) -> Result<Option<UnsealedExternalAccount>, ApiError> {
     if key_id.is_empty() && key.is_empty() {
         return Ok(None);

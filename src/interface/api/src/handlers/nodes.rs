@@ -127,6 +127,7 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let removed = request_removal(api, id, version, force).await;
     let mut receipt = removed.map_err(|error| removal_error(id, error))?;
 
+    // Warn about each volume whose data is on the removed node.
     for view in &snapshot.volumes {
         if view.binding.node == id {
             let error = VolumeError::SourceRemoved {
@@ -149,7 +150,7 @@ async fn request_removal(api: &Api, id: NodeId, version: Option<Hlc>, force: boo
         let request = CoreRequest::remove_unchanged_node(id, version, force);
         let reply = api.agent.request(request).await;
 
-        // An older leader cannot check the version.
+        // A leader of an older release cannot check the version, and gets the plain request below.
         if !matches!(reply, Err(RequestError::UnknownRequest)) {
             return reply;
         }

@@ -29,7 +29,8 @@ pub async fn inspect(api: &Api) -> ApiResult {
     ))
 }
 
-/// Handles `POST /swarm/update`. Rotating a role's token also invalidates its issued tokens.
+/// Handles `POST /swarm/update`. Rotating a role's token also invalidates the expiring tokens that
+/// were issued for that role.
 pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
@@ -126,6 +127,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
             response::updated(receipt)
         }
         Err(RequestError::NoQuorum { .. } | RequestError::OutcomeUnknown { .. }) => {
+            // The removal was not confirmed. End the membership on this node alone.
             let mut receipt = api.agent.request(CoreRequest::Abandon).await?;
             receipt.warnings = vec![Warning::new(WarningCode::General, STILL_LISTED)];
             response::updated(receipt)

@@ -1,8 +1,11 @@
 //! API socket that switches between standby and member mode (`peer start --standby`).
 //!
+//! A member of a cluster serves the full API. A node on *standby* is in no cluster, and serves only
+//! the handlers in `standby`. So does a *locked* node, which needs the unlock key to read its
+//! state.
+//!
 //! The socket is bound once and stays open while the node joins and leaves clusters. The mode is
-//! checked for each request, even on an open connection. A member serves the full API; a node on
-//! standby serves only `standby`. So does a locked node, until it is unlocked.
+//! checked for each request, even on an open connection.
 
 mod standby;
 

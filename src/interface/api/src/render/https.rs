@@ -1,4 +1,7 @@
-//! Routes, their certificates, and the settings of HTTPS.
+//! JSON for HTTP routes, their certificates, and the settings of HTTPS.
+//!
+//! A *route* sends the HTTP requests for a host and a path to a service. Its JSON lists all of its
+//! problems, and has the state of the first one that makes requests fail.
 
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_api_types::{HttpRoute, RouteState, TlsCertificate, TlsSettings};
@@ -48,7 +51,8 @@ pub fn add_redirect_loops(routes: &mut [HttpRoute], views: &[RouteView], conditi
             continue;
         };
 
-        // A proxy that ends TLS needs no certificate here, so the loop is the first problem.
+        // The loop comes from a proxy that ends TLS in front of the cluster. Its requests need no
+        // certificate here, so the loop replaces the other problems.
         route.state = RouteState::RedirectLoop;
         route.error = format!("{cause}: {fix}");
     }
@@ -91,7 +95,7 @@ fn route(view: &RouteView, certificates: &BTreeMap<HostName, HostCertificateView
 
 /// Returns the problems of a route in the order in which a request meets them.
 fn problems(view: &RouteView, status: Option<&CertificateStatus>) -> Vec<Problem> {
-    // Nothing else matters to a route that receives no requests.
+    // A route with a conflict receives no requests, so nothing else matters.
     if let Some(conflict) = &view.conflict {
         return vec![conflict_problem(view, conflict)];
     }

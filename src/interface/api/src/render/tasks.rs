@@ -88,9 +88,11 @@ impl TaskRow<'_> {
         }
     }
 
-    /// Returns Docker's `DesiredState` for this row. Swarm shuts down a task that has ended, unless
-    /// it is the completed task of a job. In peer's records, an ended task stays live so that it
-    /// keeps its slot. This function returns the state that Swarm would show instead.
+    /// Returns Docker's `DesiredState` for this row. It is what Swarm would show, which can differ
+    /// from the task's record.
+    ///
+    /// Swarm shuts down a task that has ended, unless it is the completed task of a job. In peer's
+    /// record, such a task stays *live* (desired to run), so that no other task replaces it.
     pub fn desired(&self) -> &'static TaskState {
         let TaskView { task, status, .. } = self.view;
         // This is `None` while the task is running or may still restart.
@@ -102,6 +104,7 @@ impl TaskRow<'_> {
         match (self.attempt, final_phase) {
             // A later attempt has replaced this one.
             (Attempt::Past(_), _) => &TaskState::Shutdown,
+            // The task's node is down or removed, and the restart policy allows no replacement.
             _ if self.view.is_lost => &TaskState::Shutdown,
             // A job's task has succeeded. This takes precedence over the stored desired state.
             (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,

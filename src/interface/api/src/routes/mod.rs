@@ -1,11 +1,14 @@
 //! The routes of the API. `table` lists them, and this module defines the table's columns.
 //!
+//! A *full node* is what Docker calls a manager. A *worker* only runs tasks, and *relays* the
+//! connections of its TCP API to a full node.
+//!
 //! # Invariants
 //!
 //! - Every request has exactly one `Route`. It determines both the checks and the handler, so the
 //!   two cannot interpret a path differently.
-//! - A request that the table does not list is closed to read-only clients. Under a path of the
-//!   agent it reaches no handler, and under any other path it goes to the local engine.
+//! - A request that the table does not list is closed to read-only clients. For other clients, it
+//!   fails under a path of the agent, such as `/services`, and otherwise goes to the local engine.
 
 mod replies;
 mod table;
@@ -98,7 +101,8 @@ impl Scope {
     }
 }
 
-/// What a node does with a route while it is on standby or locked.
+/// What a node does with a route while it is on standby (in no cluster) or locked (waiting for the
+/// unlock key).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standby {
     /// Responds that the node is in no cluster, or that it is locked.

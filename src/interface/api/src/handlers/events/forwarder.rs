@@ -154,6 +154,7 @@ impl EventForwarder {
         self.send(Bytes::from(text)).await
     }
 
+    /// Sends lines to the client. Returns false if it disconnected or the agent is stopping.
     async fn send(&mut self, lines: Bytes) -> bool {
         tokio::select! {
             () = self.api.stop.cancelled() => false,
@@ -254,7 +255,7 @@ async fn sleep_until_or_forever(deadline: Option<Instant>) {
     }
 }
 
-/// Returns the time that is left until `until`, in nanoseconds since the Unix epoch.
+/// Returns the time that is left until `until`, which is in nanoseconds since the Unix epoch.
 fn time_until(until: u64) -> Duration {
     let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     Duration::from_nanos(until.saturating_sub(now))

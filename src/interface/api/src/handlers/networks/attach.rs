@@ -1,12 +1,16 @@
-//! Orders the start of a standalone container against the removal of its networks.
+//! Prevents a standalone container from starting on a cluster network that is being removed.
 //!
-//! The leader refuses to remove a network that a node's record shows as in use. That record lags
-//! behind the engine. The node therefore *claims* the networks, which reports them as in use. It
-//! checks that they exist both before and after the engine attaches the container, because the
-//! leader may have decided a removal before the claim arrived. Without a quorum, both checks use
-//! the local state, so a container can still start.
+//! The engine attaches the container to a *bridge*, which is its network that implements a cluster
+//! network on this node. The leader refuses to remove a network that a node reports as in use, but
+//! that report lags behind the engine. A request therefore has these steps:
 //!
-//! A *bridge* is the engine's network that implements a cluster network on this node.
+//! 1. *Claim* the networks, which reports them as in use.
+//! 2. Check that they exist.
+//! 3. Let the engine attach the container.
+//! 4. Check again, because the leader may have decided a removal before the claim arrived. If a
+//!    network is gone, undo step 3.
+//!
+//! Without a quorum, both checks use the local state, so a container can still start.
 
 use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};
@@ -109,7 +113,7 @@ pub async fn attach(
     Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message))
 }
 
-/// Returns the bridges of a node that takes part in the cluster network.
+/// Returns this node's bridges, or `None` if it takes no part in the cluster network.
 fn routed_bridges(api: &Api) -> Option<&Bridges> {
     api.deps.bridges.as_ref().filter(|all| all.has_router())
 }

@@ -162,8 +162,8 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     let (spec, warnings) = read_spec(api, call).await?;
     let spec_json = spec.to_string();
 
-    // A volume that the spec is the first to use may already exist on a node. Bind it to that node
-    // before a task is placed.
+    // A volume that the spec is the first to use may already exist on a node. Record that node
+    // before a task is placed, so that the task runs where its data is.
     let existing_volumes = existing::search(&api.deps.volumes, &spec_json).await?;
     existing::bind(&api.deps.volumes, existing_volumes).await?;
 

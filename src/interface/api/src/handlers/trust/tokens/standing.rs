@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a
 /// join.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after its admission a node counts as having just joined.
+/// For how long a new member counts as having just joined.
 const JOIN_PERIOD_MS: u64 = 60_000;
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
