@@ -1,4 +1,4 @@
-//! The `ipv4_address` of a project's services.
+//! The `ipv4_address` of services, as `peer deploy` converts it.
 //!
 //! Tasks move and overlap during an update, so they cannot keep one address. An entry therefore has
 //! one of these outcomes:

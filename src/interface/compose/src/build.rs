@@ -1,7 +1,11 @@
-//! The `build` key of a project's services.
+//! The `build` key of services, which only `peer deploy` applies.
 //!
-//! [`extract_builds`] removes the builds from the merged files. What remains is an ordinary stack,
-//! except for bind mounts of relative paths, which the deploy replaces.
+//! [`extract_builds`] reads the builds from the merged Compose files, checks them for cycles and
+//! conflicts, and replaces each with the name of its image. The services can then be converted like
+//! those without a build.
+//!
+//! An *additional context* is a further input of a build. It can be the image of another service,
+//! which must then be built too.
 
 mod inputs;
 
@@ -137,7 +141,7 @@ fn read_builds(
         let field = Field::new(format!("services.{name}.build"), &service.value["build"]);
 
         // The loader accepts an unset variable in a disabled service, and in a secret that no
-        // service mounts.
+        // service mounts. A build can use both, so they are checked here.
         unset::check(&field)?;
         unset::check(&Field::new(
             format!("services.{name}.image"),
@@ -198,7 +202,7 @@ fn by_image(
         private_files.extend(build.ssh.values().flatten().cloned());
     }
 
-    // The `image` of another service can be one of the further names.
+    // A build's `tags` are further names of its image, which another service's `image` can use.
     for ServiceBuild { build, .. } in by_service.values() {
         for tag in &build.tags {
             builds.entry(tag.clone()).or_insert_with(|| build.clone());

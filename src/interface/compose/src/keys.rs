@@ -1,5 +1,5 @@
-//! The check of a file's keys against the table of their fates: whether a deploy applies, ignores
-//! or refuses each key.
+//! The check of a Compose file's keys. A table gives each key its *fate*: whether a deploy applies,
+//! ignores or refuses it.
 //!
 //! Invariant: every key of Docker Compose's schema has a row in [`table`], or lies below a key that
 //! is not applied. The conversion therefore reads only the keys that it applies.
@@ -58,7 +58,8 @@ impl Case {
             Self::Always => true,
             Self::InStack => !dialect.has(Rule::AppliesKeysOfCompose),
             Self::Value(words) => is_one_of(field, words),
-            // A project's loader leaves a null in place of a build.
+            // `extract_builds` has replaced each `build` with a null, so only a missing key means
+            // that there is none.
             Self::ValueWithoutBuild(words) => {
                 is_one_of(field, words) && parent.value.get("build").is_none()
             }

@@ -1,4 +1,7 @@
-//! The ways in which a project's services address each other, apart from their own names.
+//! Conversion of `links`, which let a service reach another one under an alias.
+//!
+//! Each link becomes a network alias of its target. Linked services with `network_mode: bridge`
+//! first move to a cluster network, because the engine's bridge does not reach other nodes.
 
 use crate::context::Context;
 use crate::error::{ComposeError, KeyError};

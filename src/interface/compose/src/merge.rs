@@ -1,8 +1,8 @@
 //! Merges several Compose files with the same result as `docker stack deploy`.
 //!
 //! Docker's rules differ from those of Docker Compose, and some of them lose settings. For example,
-//! `false` does not override `true`. Such a loss is an error if it would open a network or keep
-//! the value of a variable, and otherwise causes a warning.
+//! `false` does not override `true`. Such a loss causes a warning. It is an error if a network
+//! would lose `internal`, or if an empty environment variable would not override the earlier value.
 //!
 //! A *zero* value is one that Go cannot distinguish from an absent one, such as `false`, `0` or
 //! `""`. See [`is_zero`].

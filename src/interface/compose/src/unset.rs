@@ -1,7 +1,8 @@
 //! Finds the unset variables that affect a deploy.
 //!
-//! A value that lacks a variable gets a mark, and keeps it through every merge. The mark thus
-//! disappears with a value that is overridden, or that belongs to a part that is not deployed.
+//! An unset variable is no error in a value that a later file overrides, or that is not deployed.
+//! That is known only after all files are merged. Interpolation therefore inserts a *mark* with the
+//! variable's name into the value's text. Each mark that remains after the merge is an error.
 
 use crate::error::ComposeError;
 use crate::field::Field;
@@ -11,7 +12,8 @@ const MARK: char = '\u{fdd0}';
 
 /// Returns `expanded` with a mark for the variable `name`. `written` is the text before expansion.
 pub fn mark(expanded: &str, written: &str, name: &str) -> String {
-    // The name in `NAME=${A}` and the target in `${A}:/data` decide what overrides the value.
+    // The mark must not change the part by which a merge matches entries: the name in `NAME=${A}`,
+    // or the target in `${A}:/data`. It therefore goes to the other end.
     if written.starts_with('$') {
         format!("{MARK}{name}{MARK}{expanded}")
     } else {

@@ -1,4 +1,5 @@
-//! Topological sort of the services by `depends_on`. A cycle loses one optional dependency.
+//! Topological sort of the services by `depends_on`. A cycle is broken by removing one of its
+//! optional dependencies, and is an error if it has none.
 
 use super::{fail_or_remove, is_required};
 use crate::context::LoadReport;

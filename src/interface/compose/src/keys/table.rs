@@ -1,9 +1,10 @@
-//! The fate of every key of a Compose file. `docs/reference/compose-keys.md` is generated from it.
+//! The table of what a deploy does with each key of a Compose file.
+//! `docs/reference/compose-keys.md` is generated from it.
 //!
-//! A key's *fate* is what a deploy does with it. Each function that makes a row is named after a
-//! variant of [`Fate`], and takes the keys separated by spaces. `.when(CASE)` limits a row to one
-//! case, and the first row that matches decides. `InStack` means `peer stack deploy`, as opposed to
-//! `peer deploy`.
+//! A section lists the keys at its *places*: key paths in which `*` stands for a name. Each
+//! function that makes a row is named after a variant of [`Fate`], and takes the keys separated by
+//! spaces. `.when(CASE)` limits a row to one case, and the first row that matches decides.
+//! `InStack` means `peer stack deploy`, as opposed to `peer deploy`.
 
 use super::Case::{self, InStack, Value, ValueWithoutBuild, WithAlias, WithAliasInStack};
 use super::{Fate, Row, Section, TOP_LEVEL};
