@@ -1,7 +1,8 @@
 //! The dashboard's update stream, sent as server-sent events.
 //!
-//! Each client receives a full snapshot, followed by diffs and cluster events. The agent and the
-//! other nodes are polled only while a client is connected.
+//! Each client receives a full snapshot, followed by diffs and cluster events. Two tasks poll for
+//! all clients, and only while one is connected. One polls the *core*, which is the agent's state
+//! machine, for changes. The other polls the nodes for their CPU and memory usage.
 
 use super::DashboardState;
 use super::snapshot::DashboardSnapshot;
@@ -209,7 +210,7 @@ impl Broadcaster {
         }
     }
 
-    /// Updates `state` and broadcasts the diff to the clients.
+    /// Updates `state` and broadcasts the diff to the clients. Fails if the agent has stopped.
     async fn poll_once(&self, state: &mut PollState) -> Result<(), RequestError> {
         state.polls += 1;
 
