@@ -1,6 +1,7 @@
 //! `peer start`: converts the flags into the agent's configuration and runs the agent.
 //!
-//! All flags are validated before anything is changed on the machine.
+//! All flags are validated before anything is changed on the machine. If a first start fails, what
+//! it created in the data directory is removed again.
 
 mod errors;
 mod join;
@@ -146,6 +147,7 @@ pub struct StartArgs {
 /// Runs `peer start`. Returns when the agent stops.
 pub fn start(args: StartArgs) -> Result<(), CliError> {
     let options = args.options(&Defaults::from_env())?;
+    // This replaces the process, so it must precede any prompt or other side effect.
     if let Some(token) = &args.token {
         reexec_without_token_argument(token);
     }
@@ -153,6 +155,7 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
 
     log_to_stderr(&args.log, "info");
 
+    // Reading a backup may start a runtime of its own, so it must precede the one below.
     let restore = args.read_backup(&options)?;
     let baseline = DataDirBaseline::record(&options.data_dir);
 
@@ -177,7 +180,7 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
         peer_agent::run(config, Box::pin(parent_exited)).await
     });
 
-    // The runtime is gone, so the requests that were still open have queued their lines too.
+    // Flush only now: the requests that were still open logged their lines when the runtime ended.
     peer_agent::flush_access_log();
 
     if result.is_err() {
