@@ -11,8 +11,9 @@
 //! - The voter set changes only after a majority of the current set has stored an entry of the
 //!   leader's term, and with it all committed entries.
 //!
-//! A voter's *promise* is the highest term that it has voted for. The core and the model checker
-//! both use these functions.
+//! A voter's *promise* is the highest term that it has voted for. The lease *commits* a voter set
+//! once a majority of that set has accepted it in the lease's own messages. The leader then
+//! *records* the set in a log entry. The core and the model checker both use these functions.
 
 use peer_command_log::{Election, Leadership, Log};
 use peer_lease::{Lease, LogState};
@@ -37,6 +38,8 @@ pub fn synchronize(lease: &mut Lease, log: &mut Log, leader: Option<NodeId>, now
         voter_set: lease.voter_set().clone(),
     });
     let election = Election {
+        // The log stores no entry of a term below the fence. The fence is at least this node's
+        // promise, and at least its own term while it is a candidate or the leader.
         fence: lease.fence(),
         may_vote: lease.may_vote(),
         leadership,
@@ -69,17 +72,20 @@ pub fn may_change_voters(lease: &Lease, log: &Log) -> bool {
         return false;
     };
 
+    // `is_injected` is true only in a test that enables this bug on purpose.
     is_recorded(voter_set, lease, log) || is_injected(Bug::VoterChangeBeforeCommit)
 }
 
 /// Returns true if a majority of the leader's `voter_set` has stored the entry that records it.
 fn is_recorded(voter_set: &VoterSet, lease: &Lease, log: &Log) -> bool {
+    // `committed_under` names the set whose majority stored this term's latest committed entry.
     if log.committed_under() != Some(voter_set.id) {
         return false;
     }
 
-    // The entry that records the set is appended after the lease has committed that set. An older
-    // entry does not count, even if a majority of this set has stored it.
+    // That entry must also be new enough. The entry that records the set is the first one appended
+    // after the lease committed the set, when the log ended at `position`. The log applies an entry
+    // only once it is committed, so an applied entry beyond `position` proves the claim.
     lease
         .log_at_voter_set_commit()
         .is_some_and(|position| log.applied() > position)

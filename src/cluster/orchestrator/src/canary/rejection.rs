@@ -86,7 +86,9 @@ impl ServiceReconciler<'_> {
                 continue;
             };
 
-            // Without a health check, the task's node has already waited for the port.
+            // `open_ports` is `Some` only for a task without a health check. Its node has already
+            // waited for the port before it reported the task as running. With a health check, the
+            // leader waits.
             let has_waited = self.tasks.status(task.id)?.open_ports.is_some();
             if has_waited || self.is_port_wait_over(task, soft_state) {
                 let id = task.id;
@@ -111,8 +113,10 @@ impl ServiceReconciler<'_> {
             .filter_map(|task| self.tasks.status(task.id))
             .collect();
 
-        // An older agent does not probe the ports of a task with a health check, but that task
-        // serves at least one. A canary task that has opened none is therefore worse.
+        // `open_ports` is `None` for a task with a health check, and an empty set for one without a
+        // health check that has opened no port. An older agent does not probe the first kind at
+        // all, so `closed_ports` is empty too. Such a stable task serves at least one port, so a
+        // canary task that has opened none is worse.
         let has_no_open_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
         let has_unprobed_stable_task = stable
             .iter()
@@ -149,15 +153,20 @@ impl ServiceReconciler<'_> {
         if status.crash_count() > 0 || has_ended_early {
             return Some(describe_crash(task, status));
         }
+        // Even an exit with code 0 is a failure if it comes within the monitor period, while a
+        // stable task has kept running for longer.
         if self.has_exited_in_place_of_server(task, spec.update.monitor, soft_state) {
             return Some(describe_crash(task, status));
         }
 
         if self.is_lost(node, soft_state) {
-            // Such a task is not replaced, so the step could never end.
+            // A lost node is down, or is up with an engine that stays unreachable. Only the first
+            // case can fail the release: if no task may replace this one, the step could never end.
             let is_final = self.is_down(node) && self.must_not_run_again(task);
             return is_final.then(|| format!("loss of canary task {}", task.id));
         }
+        // `since` is `None` unless the task is starting. Before the timeout, `is_overdue` sets a
+        // timer.
         let since = soft_state.starting_since(task.id);
         let is_overdue = self.is_overdue(Some(task.slot), since, start_timeout(spec));
         is_overdue.then(|| format!("timeout while starting canary task {}", task.id))
@@ -180,6 +189,7 @@ impl ServiceReconciler<'_> {
         if let Some(canary) = rollout.canary.take() {
             rollout.canary = Some(canary.withdrawn(rejection.outcome, self.now.wall));
         }
+        // `from` is the revision of the stable tasks.
         if let Some(stable) = rollout.from
             && !is_injected(Bug::AbortedCanarySpreads)
         {

@@ -62,6 +62,7 @@ impl Local {
                 _ => Self::Tracked,
             };
         }
+        // `Untracked` excludes the files that Git ignores. If there is none, all files are ignored.
         match has_any(Selection::Untracked, &is_content) {
             Some(false) => Self::Ignored,
             Some(true) | None => Self::Unknown,

@@ -71,7 +71,9 @@ struct ProjectPath {
     relative: String,
     /// The absolute path, without symbolic links.
     real: PathBuf,
+    /// What the path holds on this machine, such as a file or a folder that Git ignores.
     local: Local,
+    /// What the path is in the stack that already runs.
     deployed: Deployed,
     kind: Kind,
     /// The mounts of this path. There is at least one.
@@ -124,6 +126,8 @@ pub fn replace_paths(
         .map_err(|error| path.error(error))?;
     }
 
+    // The remaining bind mounts are paths on the nodes. `~` expands to the home directory of the
+    // user who deploys, so a mount such as `~/data` keeps the path with which it was deployed.
     for home in keep_deployed_homes(replacer.stack, project, deployed) {
         let text = format!(
             "stays the path {} on the node",
@@ -131,9 +135,12 @@ pub fn replace_paths(
         );
         replacer.add_line(&home.spelling, &text);
     }
+    // Avoid replacing tasks only to add the option that creates a mount's directory. This compares
+    // whole mounts, so it must follow the step above, which restores their sources.
     keep_deployed_host_mounts(replacer.stack, deployed);
 
-    // Only now is it known which paths are shared data.
+    // Services that share a volume must run on one node, so they get a common label (a volume
+    // group). This must follow `replace_data`, which turns paths into volumes.
     label_volume_groups(replacer.stack);
     Ok(replacer.result)
 }
@@ -214,6 +221,8 @@ impl Replacer<'_> {
         let relative = self.project.relative(path);
         let real = resolve(path);
 
+        // A mount of the service's whole build context, or of a folder above it, is a mount of
+        // sources.
         let mut uses = Vec::new();
         for mount in all {
             let context = self.project.contexts.get(self.image_of(&mount));
@@ -257,6 +266,8 @@ impl Replacer<'_> {
         let volume = self.volume_name(relative);
         let is_volume = |mount: &Mount| mount.source.as_ref() == Some(&volume);
 
+        // A deployed service writes to the path's volume, but every new mount of the path has
+        // `:ro`.
         let mut replaced = uses.iter().filter_map(|mount| self.deployed_mount(mount));
         if replaced.any(|old| is_volume(old) && old.read_only != Some(true))
             && uses.iter().all(|mount| !mount.is_writable)

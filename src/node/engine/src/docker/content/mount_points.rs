@@ -1,7 +1,8 @@
 //! Mount points inside a volume of content.
 //!
-//! A container can mount other things below such a volume. The volume is read-only, so the agent
-//! creates their targets in it beforehand.
+//! *Content* is a project's files, which `peer deploy` has pushed as an image and the agent copies
+//! into a volume. A container can mount other things below such a volume. The volume is read-only,
+//! so the agent creates their targets in it beforehand.
 
 use super::helper_name;
 use crate::docker::images::tag_of_copy;
@@ -33,6 +34,7 @@ impl DockerEngine {
         for mount in &container.mounts {
             points.insert(PathBuf::from(&mount.target), mount_point_type(mount));
         }
+        // These are the task's secrets and configs.
         for resolved in &plan.files {
             points.insert(PathBuf::from(&resolved.file.target), EntryType::Regular);
         }
@@ -69,6 +71,8 @@ impl DockerEngine {
         points: &BTreeMap<PathBuf, EntryType>,
     ) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
+        // The engine's API reaches a volume's files only through a container. The helper is the one
+        // that filled the volume. It never runs, and mounts the volume writable at `top`.
         let helper = helper_name(volume);
         let top = Path::new("/").join(CONTENT_DIR);
 
@@ -88,11 +92,14 @@ impl DockerEngine {
             let options = ContainerArchiveInfoOptionsBuilder::default()
                 .path(&top.join(relative).to_string_lossy())
                 .build();
+            // This request is the API's `stat`: it succeeds if the content already has the path.
             let existing = client.get_container_archive_info(&helper, Some(options));
             if existing.await.is_ok() {
                 continue;
             }
 
+            // The API creates files only from a tar archive, so upload one with a single empty
+            // entry.
             let mut builder = tar::Builder::new(Vec::new());
             builder
                 .append_data(&mut new_header(*kind, 0o755, 0), relative, std::io::empty())

@@ -103,6 +103,8 @@ impl Replacer<'_> {
                 continue;
             }
 
+            // A service that mounts `outer` is safe if no other service mounts `inner`, or if it
+            // mounts `inner` too, at the matching place below its target.
             for mount in &outer.uses {
                 let target = Path::new(&mount.target).join(rest);
                 let is_own = |other: &PathMount| other.service == mount.service;

@@ -58,6 +58,7 @@ impl Replacer<'_> {
             secrets.retain(|file| is_named_like_key(file) && file.is_file());
         }
 
+        // A data folder inside this one has its own volume, so its files are not sent either.
         let data = all.iter().filter(|other| other.kind == Kind::Data);
         let mut skipped = BTreeSet::from_iter(data.map(|other| other.real.clone()));
         skipped.extend(ignored.iter().chain(&secrets).cloned());
