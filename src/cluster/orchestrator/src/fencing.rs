@@ -95,6 +95,7 @@ impl PermitTable {
         }
 
         let last_contact = match self.reports.get(&node) {
+            // The node has reported that the task is not running, and got no permit for it since.
             Some(report) if !report.active_tasks.contains(&task.id) => return None,
             Some(report) => report.received_at,
             // The node's last permit came from a previous leader, before this term began.

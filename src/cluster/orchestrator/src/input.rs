@@ -139,6 +139,7 @@ impl<'a> ReconcileInput<'a> {
     /// Returns whether the service is a job that runs only what its [`JobRuns`] list.
     pub(super) fn has_recorded_runs(&self, service: &Service) -> bool {
         let spec = self.specs.get(&service.current);
+        // Only the job of a pre-start hook or of a one-off command has an owner.
         service.owner.is_some() || spec.is_some_and(|spec| spec.schedule.is_some())
     }
 

@@ -246,6 +246,7 @@ impl ServiceReconciler<'_> {
         for grant in self.active_run.into_iter().flat_map(|run| &run.grants) {
             let state = states.entry(grant.slot).or_default();
             match self.grant_state(grant, soft_state) {
+                // The loop above has covered the granted task, or another task may take its slot.
                 GrantState::Live | GrantState::Replaceable => {}
                 // The granted task may be running, so it holds the slot like a stopping one.
                 GrantState::AwaitsRecord => state.stopping = true,

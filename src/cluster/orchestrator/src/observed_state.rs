@@ -22,6 +22,8 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the task's current attempt has ended. Its node may still start another.
     pub(super) fn is_terminal(&self, id: TaskId) -> bool {
+        // The phases are ordered. The last four are `Complete`, `Shutdown`, `Failed` and
+        // `Rejected`.
         self.phase(id) >= TaskPhase::Complete
     }
 
@@ -99,6 +101,8 @@ impl ServiceReconciler<'_> {
         }
 
         let status = self.tasks.status(task.id);
+        // `has_lost_process`: the process has exited, but the engine has not reported the result
+        // yet.
         let is_running = status
             .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process);
         is_running && task.node.is_some_and(|node| !self.is_down(node))

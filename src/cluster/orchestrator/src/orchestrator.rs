@@ -230,6 +230,8 @@ impl Orchestrator {
             }
         }
 
+        // The services share one volume table, so its changed bindings join the plan only at the
+        // end.
         context.volumes.finish(&mut plan.changes);
         changed_services
     }

@@ -73,7 +73,9 @@ impl ServiceReconciler<'_> {
         task.node = Some(node);
         task.message.clear();
 
-        // A task that waits for its predecessor on the same node must not evict running tasks.
+        // A task that waits for its predecessor on the same node must not evict running tasks. Its
+        // reservation is therefore *deferred*: it does not count against the tasks that already
+        // run.
         let old = task.replaces.and_then(|id| self.tasks.get(id));
         let shares_node = old.is_some_and(|old| old.node == Some(node) && !self.is_finished(old));
         let reservation = Reservation {

@@ -67,6 +67,8 @@ impl<'a> ServiceReconciler<'a> {
         }
 
         let slots = self.awaited_slots(spec);
+        // A one-off command that has taken the volumes, or a pre-start hook that has not passed,
+        // can decide the verdict in place of the slots.
         let tasks = self
             .verdict_of_owned_jobs()
             .unwrap_or_else(|| self.tasks_verdict(spec, slots));
@@ -120,6 +122,7 @@ impl<'a> ServiceReconciler<'a> {
     fn awaited_slots(&self, spec: &ServiceSpec) -> usize {
         let index = &*self.index;
         match spec.mode {
+            // A restored slot had completed before the cluster's backup, and has no task.
             Mode::Replicated(_) => index.count(Mark::Desired) + self.restored_slot_count(),
             Mode::Global => index.count(Mark::Desired) - index.count(Mark::Skipped),
             Mode::ReplicatedJob { total, .. } => total as usize,
@@ -133,6 +136,7 @@ impl<'a> ServiceReconciler<'a> {
     fn tasks_verdict(&self, spec: &ServiceSpec, slots: usize) -> RolloutVerdict {
         let index = &*self.index;
         let is_job = spec.mode.is_job();
+        // `JobOpen` marks the slots of a job that still need a task.
         let is_pending = index.count(Mark::Pending) + index.count(Mark::JobOpen) > 0;
 
         // The other tasks of a job finish first, so that the result is complete.
@@ -240,6 +244,7 @@ impl<'a> ServiceReconciler<'a> {
 
         let killed = self.index.count(Mark::PredecessorKilled);
         let stop_signal = spec.task.container.stop_signal.as_deref();
+        // If the stop signal is SIGKILL itself, a killed task is no surprise.
         if killed > 0 && !matches!(stop_signal, Some("KILL" | "SIGKILL" | "9")) {
             warnings.push(format!(
                 "{killed} old tasks were killed after their grace period, which ends their open \

@@ -125,6 +125,8 @@ impl<'a> Vacancy<'a> {
         if tried.len() >= MAX_TRIES {
             return None;
         }
+        // The order of `LostTask` selects the slot. Without a lost task, there is nothing to stand
+        // in for.
         let lost = lost.into_iter().min()?;
         let revision = select_revision(service, target_spec, lost.revision, input)?;
 
@@ -185,7 +187,7 @@ fn select_revision(
     };
     let spec = input.specs.get(&revision)?;
 
-    // The target revision has the same tasks.
+    // Prefer the target revision if its tasks are the same, as after scaling.
     if pinned.is_none() && !target_spec.needs_replacement(spec) {
         return Some(service.current);
     }

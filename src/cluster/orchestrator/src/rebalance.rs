@@ -103,6 +103,7 @@ pub(super) fn rebalance_automatically(
     let mut scheduler = scheduler.clone();
     for service in input.records.services() {
         let id = service.id;
+        // `may_rebalance` is false during the pause after the last automatic rebalancing.
         let is_being_rebalanced = input.moves(id).is_some();
         if is_being_rebalanced || changed.contains(&id) || !soft_state.may_rebalance(id, now) {
             continue;
@@ -228,6 +229,8 @@ impl<'a> Distribution<'a> {
 
     /// Returns whether `policy` lets the leader rebalance the service without a request.
     fn is_covered_by(&self, policy: RebalancePolicy, bindings: &dyn Bindings) -> bool {
+        // `tasks` has one entry for each node. Only the policy `Even` also covers a service that
+        // already runs on several nodes.
         let is_on_one_node = self.tasks.len() == 1;
         (policy == RebalancePolicy::Even || is_on_one_node) && self.spec.is_stateless(bindings)
     }

@@ -114,12 +114,14 @@ impl ServiceReconciler<'_> {
             return Some(ReplacementCause::Updated);
         }
 
+        // A task that runs, but has not opened a required port in time, can count as broken too.
         let is_broken = self.is_failing(task.id) || self.yields_for_closed_port(task, soft_state);
         if is_broken && self.is_reverted_by_paused_rollout(task) {
             return Some(ReplacementCause::FailingRevision);
         }
 
-        // As in Swarm, such a task stays down until the spec changes.
+        // As in Swarm, a task that has used up its restarts stays down until the spec changes. A
+        // task that an automatic rollback has left in its slot is not replaced either.
         if self.will_not_restart(task.id) || self.is_kept_after_rollback(task) {
             return None;
         }
@@ -143,12 +145,15 @@ impl ServiceReconciler<'_> {
         spec: &ServiceSpec,
         task: &Task,
     ) -> Option<ReplacementCause> {
-        // Otherwise the restart policy would keep running the rejected revision.
+        // An automatic rollback has left this failing task in its slot. Without an eviction, the
+        // restart policy would keep running the rejected revision.
         if self.is_kept_after_rollback(task) && self.has_ever_failed(task.id) {
             let may_restart = !task.must_stop() && !self.will_not_restart(task.id);
             return may_restart.then_some(ReplacementCause::RolledBack);
         }
 
+        // A task that may move is replaced instead. One that is stopping or has ended needs
+        // nothing.
         if !self.must_not_move(task) || task.must_stop() || self.is_terminal(task.id) {
             return None;
         }
@@ -200,6 +205,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // While a rollout is paused, new tasks get the revision from before it.
         let previous_revision = self.revision_for_new_tasks(task.slot);
         if task.revision == previous_revision {
             return false;
@@ -213,6 +219,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // `in_rollout` is set on the tasks that a rollout has created.
         if task.in_rollout {
             return true;
         }
@@ -245,6 +252,7 @@ impl ServiceReconciler<'_> {
             return Some(ReplacementCause::NodeUnsuitable(problem.to_string()));
         }
 
+        // `moves` has the tasks that a rebalancing has planned to move.
         if self.moves.contains_key(&task.id) {
             return Some(ReplacementCause::Rebalanced);
         }
@@ -281,7 +289,8 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // A move resets the attempt count, so a restart limit would never be reached.
+        // A move resets the attempt count, so a restart limit would never be reached. A
+        // `max_attempts` of 0 means no limit.
         let spec = self.slot_spec(task.slot, spec);
         if spec.task.restart.max_attempts != 0 {
             return false;

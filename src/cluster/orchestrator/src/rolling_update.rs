@@ -163,6 +163,8 @@ impl ServiceReconciler<'_> {
         new_id: &mut dyn FnMut() -> TaskId,
     ) -> TaskId {
         let revision = self.revision_for_empty_slot(slot);
+        // An at-most-once task is only prepared while an earlier task of its slot may still be
+        // running.
         let can_start = self.can_start_in_slot(slot, None, revision, soft_state);
         let desired = if can_start {
             DesiredState::Running
@@ -211,6 +213,8 @@ impl ServiceReconciler<'_> {
             addresses: Addresses::new(),
             run: self.active_run.map(|run| run.number),
         };
+        // `claims` are the task's uses of volumes. The fallback applies to a start-first successor
+        // that fits only in place of its failing predecessor.
         if self.must_wait_for(&self.claims(&task)) || self.needs_stop_first_fallback(&task) {
             task.desired = DesiredState::Ready;
         }

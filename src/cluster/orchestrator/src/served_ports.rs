@@ -47,6 +47,7 @@ impl TaskPorts<'_> {
 
         // The update may have given a published port another target.
         let published: BTreeSet<u16> = tcp_ports(new.spec)
+            // 0 means that the spec leaves the choice of the number open.
             .filter(|port| port.target == target && port.published != 0)
             .map(|port| port.published)
             .collect();
@@ -115,6 +116,8 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // After the update has completed, the rule applies only to the tasks whose failure it
+        // tolerated.
         let has_port_rule = match rollout.state {
             RolloutState::Updating | RolloutState::Paused => true,
             RolloutState::Completed => rollout.failed.contains(&task.id),

@@ -105,6 +105,7 @@ impl ServiceReconciler<'_> {
         let keep_count = self.input.history_limit.max(1);
 
         history.sort_unstable();
+        // This only records that a test has reached a rare case.
         if history.len() > keep_count && history[0].created > self.now.wall {
             probes::hit("a task from before the clock was set back was pruned first");
         }
@@ -156,6 +157,7 @@ impl ServiceReconciler<'_> {
             return true;
         }
 
+        // The desired states are ordered, and `Remove` is the last: the task is not to be kept.
         let is_kept_result =
             self.phase(task.id) == TaskPhase::Complete && task.desired < DesiredState::Remove;
         if !is_kept_result || !self.is_in_current_run(task) {
@@ -182,6 +184,8 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // A replica's history goes when its slot is scaled down. The slot of a node keeps its
+        // history.
         let has_slot = self.is_desired(task.slot) || matches!(task.slot, Slot::Node(_));
         has_slot || self.is_of_rejected_canary(task)
     }

@@ -40,6 +40,7 @@ impl ServiceReconciler<'_> {
                 return;
             }
 
+            // The new revision must not run until its pre-start hook has passed.
             if self.awaits_pre_start() {
                 return;
             }
@@ -120,6 +121,7 @@ impl ServiceReconciler<'_> {
             self.apply_share(step);
         }
 
+        // A step without a duration ends only on an operator's request.
         let Some(duration) = step.duration else {
             let name = &self.service.name;
             let status = format!("{share}; waiting for `peer service promote {name}`");
@@ -127,6 +129,7 @@ impl ServiceReconciler<'_> {
         };
 
         let end = self.ensure_step_timer(canary, duration, soft_state);
+        // `None` sets the timer for the whole service instead of one slot.
         self.wake_at(None, end);
         if self.now.mono < end {
             return StepProgress::InProgress(share);
@@ -151,6 +154,8 @@ impl ServiceReconciler<'_> {
     fn is_step_promoted(&self, canary: &Canary) -> bool {
         let command = self.input.records.canary_command(self.service.id);
         command.is_some_and(|command| {
+            // The record may be left from an earlier release. `promoted_steps` is a count, and
+            // `step` starts at 0.
             command.canary == canary.id && command.promoted_steps > canary.step
         })
     }

@@ -207,6 +207,7 @@ impl ServiceReconciler<'_> {
             return StartOutcome::NotStarted;
         }
 
+        // This only records that a test has reached a rare case.
         if queue == Queue::NotServing
             && self.index.count(Mark::InTransition) >= self.disruption_budget(spec)
         {

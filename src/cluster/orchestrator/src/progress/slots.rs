@@ -31,6 +31,7 @@ impl ServiceReconciler<'_> {
             self.index.set(Mark::PredecessorKilled, slot, was_killed);
         }
 
+        // A slot that had ended before a restore from a backup has no task, so the loop misses it.
         if self.has_all_slots {
             self.judge_restored_slots();
         }
@@ -102,6 +103,8 @@ impl ServiceReconciler<'_> {
         }
 
         let monitor = self.update_config(spec).monitor;
+        // The task exited with code 0 within the monitor period, but its predecessor had kept
+        // running.
         if self.has_exited_in_place_of_server(&newest, monitor, soft_state) {
             return SlotVerdict::ExitedEarly;
         }
@@ -109,10 +112,13 @@ impl ServiceReconciler<'_> {
             return SlotVerdict::Completed;
         }
 
+        // A port to which a route forwards can decide the verdict while it is closed.
         if let Some(verdict) = self.route_target_verdict(&newest, soft_state) {
             return verdict;
         }
 
+        // An earlier leader has seen the task pass its monitor period, so that does not start
+        // again.
         if soft_state.was_stable_before_term(newest.id) {
             return SlotVerdict::Stable;
         }
@@ -190,6 +196,7 @@ impl ServiceReconciler<'_> {
         if !self.is_slot_of_unusable_node(task.slot) {
             return false;
         }
+        // An evicted task was stopped because it had to leave its node, but it keeps its slot.
         if task.is_evicted {
             return true;
         }

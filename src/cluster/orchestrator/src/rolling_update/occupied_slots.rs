@@ -77,7 +77,8 @@ impl ServiceReconciler<'_> {
     }
 
     /// Stops the slot's standby tasks that cannot begin to serve soon, or that are in the way of
-    /// `successor`. See [`Self::is_standby`].
+    /// `successor`. A *standby* is an outdated start-first successor that keeps running because its
+    /// slot has no serving task. See [`Self::is_standby`].
     pub(crate) fn stop_useless_standby_tasks(
         &mut self,
         slot: Slot,
@@ -117,6 +118,7 @@ impl ServiceReconciler<'_> {
         let Some(status) = self.tasks.status(id).filter(|status| status.has_ended()) else {
             return true;
         };
+        // The attempt has ended. Without `retry_at`, no other one is planned.
         let Some(retry_at) = status.retry_at else {
             return false;
         };
@@ -156,6 +158,7 @@ impl ServiceReconciler<'_> {
 
         let cause = self.replacement_cause(spec, current, soft_state);
         let makes_slot_unavailable = self.is_serving(current) && !self.is_serving(successor);
+        // `ignores_budget` is true only for a bug that a test injects.
         if makes_slot_unavailable && !ignores_budget(cause.as_ref()) {
             if self.uses_surge(current, cause.as_ref()) {
                 self.start(successor.id);
@@ -178,10 +181,12 @@ impl ServiceReconciler<'_> {
 
     /// Makes a prepared successor wait until other slots release the disruption budget.
     fn wait_for_budget(&mut self, successor: &Task) {
+        // Every reconciliation of the service visits a blocked slot, so it needs no timer.
         self.index.set(Mark::Blocked, successor.slot, true);
 
-        // A slot that uses the budget may be waiting for the capacity that this successor reserves.
-        // Both would then wait forever, so release that capacity.
+        // A starved slot has no serving task, and a task without a node. It uses the budget, and
+        // may be waiting for the capacity that this successor reserves. Both would then wait
+        // forever, so release that capacity.
         if self.index.count(Mark::Starved) > 0 {
             self.shut_down(
                 successor.id,

@@ -40,6 +40,8 @@ impl ServiceReconciler<'_> {
         if !self.is_rollout_active() || self.canary_in_progress().is_some() {
             return;
         }
+        // The new tasks cannot run before the pre-start hook has passed, or while a one-off command
+        // has taken the service's volumes.
         if self.awaits_pre_start() || self.lends_volumes() {
             return;
         }
@@ -153,6 +155,7 @@ impl ServiceReconciler<'_> {
             return SlotProgress::Failed;
         }
 
+        // The task runs, but has not opened a port that a route needs or that the old tasks served.
         if self.awaits_route_target(&latest) || self.awaits_lost_port(&latest) {
             return SlotProgress::Pending;
         }

@@ -34,6 +34,7 @@ impl ServiceReconciler<'_> {
         if !self.is_rollout_active() || self.active_canary().is_some() {
             return;
         }
+        // No task runs the target revision until its pre-start hook has passed.
         if self.awaits_pre_start() {
             return;
         }
@@ -95,6 +96,7 @@ impl ServiceReconciler<'_> {
             return;
         };
 
+        // `None` if there is no revision to return to. The action `Rollback` then pauses instead.
         let target = rollout.from.filter(|from| self.specs.contains_key(from));
 
         match action {
@@ -228,6 +230,8 @@ impl ServiceReconciler<'_> {
         let is_server = |old: TaskId| {
             self.has_never_completed(old) && soft_state.has_run_for(old, monitor, self.now.mono)
         };
+        // A canary task runs in an additional slot, so it is compared with the stable tasks
+        // instead.
         if self.active_canary().is_some() && self.is_canary_slot(task.slot) {
             let mut stable = self.tasks.live().filter(|other| !other.is_canary);
             return stable.any(|other| is_server(other.id));
@@ -254,6 +258,7 @@ impl ServiceReconciler<'_> {
 
         match config.failure_action {
             FailureAction::Rollback => true,
+            // With a single slot and stop-first, the only old task has already been stopped.
             FailureAction::Pause => total > 1 || config.order == Some(Order::StartFirst),
             FailureAction::Continue => false,
         }

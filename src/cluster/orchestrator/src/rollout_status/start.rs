@@ -30,6 +30,8 @@ impl ServiceReconciler<'_> {
         if self.rollout.is_some() {
             return;
         }
+        // `rejection` describes the failed update, if an automatic rollback set the current
+        // revision.
         if let Some(rejection) = &self.service.rejection {
             self.begin_automatic_rollback(rejection);
             return;
@@ -50,8 +52,10 @@ impl ServiceReconciler<'_> {
             .filter(|task| self.is_desired(task.slot))
             .filter(|task| self.is_outdated(task) || self.violates_new_placement(task, spec))
             .collect();
+        // `rolled_back` is set by both kinds of rollback, but an automatic one has returned above.
         let is_manual_rollback = self.service.rolled_back;
         let to_monitor = self.unproven_tasks(spec, soft_state);
+        // A pre-start hook can need a rollout just to report its state.
         let has_work =
             !to_replace.is_empty() || !to_monitor.is_empty() || self.pre_start_needs_rollout();
         if !has_work && !is_manual_rollback && self.canary_in_progress().is_none() {
