@@ -94,6 +94,7 @@ impl ServiceReconciler<'_> {
     /// neither the tasks nor the steps of its release. Scaling is such a change.
     pub(super) fn continued_canary(&self, spec: &ServiceSpec) -> Option<Rollout> {
         let stored = self.stored_rollout?;
+        // A rollback ends the release. The predecessor is a removed service that had the same name.
         if self.service.rolled_back || self.service.is_revision_of_predecessor(stored.to) {
             return None;
         }

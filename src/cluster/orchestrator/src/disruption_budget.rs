@@ -40,6 +40,7 @@ impl ServiceReconciler<'_> {
     /// Returns how many slots a planned change may make unavailable at the same time.
     pub(super) fn disruption_budget(&self, spec: &ServiceSpec) -> usize {
         match self.update_config(spec).parallelism {
+            // As in Swarm, 0 means all slots at once.
             0 => usize::MAX,
             _ if is_injected(Bug::NoDisruptionBudget) => usize::MAX,
             parallelism => parallelism as usize,
@@ -145,6 +146,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // A port that has stayed closed for too long is a failure of the new task too.
         if self.has_overdue_port(&self.tasks[latest], soft_state) {
             return false;
         }
@@ -154,6 +156,8 @@ impl ServiceReconciler<'_> {
         }
 
         let current = &self.tasks[current];
+        // The slot has no successor from here on. A task in `Ready` is only prepared, so the slot
+        // is down.
         if current.desired == DesiredState::Ready {
             // A task that waits for the node of its volume must not block the other slots.
             let waits_for_volume = current.node.is_none() && self.needs_volumes(current);

@@ -338,6 +338,7 @@ impl<'a> ServiceReconciler<'a> {
             return Err(NeedsAllSlots);
         }
 
+        // A requested rollback waits for the command log. The update must not continue meanwhile.
         if self.awaits_rollback(soft_state) {
             return Ok(());
         }

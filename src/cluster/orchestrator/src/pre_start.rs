@@ -67,6 +67,7 @@ impl ServiceReconciler<'_> {
         }
 
         match self.pre_start.clone() {
+            // The hook has just passed, so the message still names it.
             PreStartState::Passed if rollout.message.starts_with(WAITING) => {
                 UPDATING.clone_into(&mut rollout.message);
             }

@@ -144,6 +144,7 @@ impl ServiceReconciler<'_> {
     /// the failed update, so it keeps that update's start time and canary release.
     pub(super) fn begin_automatic_rollback(&mut self, rejection: &Rejection) {
         let restored = self.service.current;
+        // `None` if this node has no record of the failed update's rollout.
         let update = self
             .stored_rollout
             .filter(|stored| stored.to == rejection.revision);
@@ -161,6 +162,7 @@ impl ServiceReconciler<'_> {
         let to_replace = live.filter(|task| task.revision == rejection.revision);
         self.rollout = Some(Rollout {
             service: self.service.id,
+            // `from` is the last good revision, and not the one that the tasks leave.
             from: Some(restored),
             to: restored,
             state: RolloutState::RollbackStarted,

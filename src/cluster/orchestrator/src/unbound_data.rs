@@ -44,6 +44,8 @@ impl ServiceReconciler<'_> {
             return None;
         }
 
+        // Either the spec shows that the data can have no binding, or a binding exists but lists
+        // this service as separate.
         let source = match spec.unbound_data() {
             Some(source) => source.to_owned(),
             None => self.separate_volume(task)?,
@@ -75,6 +77,7 @@ impl ServiceReconciler<'_> {
         binding: &VolumeBinding,
     ) -> bool {
         // A reader has written nothing, so its next task follows the binding.
+        // It is separate only if constraints keep it away from the bound copy (`is_kept_from`).
         let has_written = claim.binds() && self.runs_on_own_copy(task, claim, binding);
         has_written || self.is_kept_from(task, binding)
     }
@@ -101,6 +104,7 @@ impl ServiceReconciler<'_> {
     pub(super) fn is_spread(&self, claim: &VolumeClaim) -> bool {
         let spec = self.specs.get(&self.target_revision());
         let has_replicas = spec.is_some_and(|spec| matches!(spec.mode, Mode::Replicated(2..)));
+        // An exclusive claim has one writer, so replicas do not share it.
         if claim.is_exclusive() || !has_replicas {
             return false;
         }

@@ -95,6 +95,7 @@ fn is_abandoned(hold: VolumeHold, nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
     };
 
     let cannot_write = coordinator.spec.removed || coordinator.role == Some(Role::Worker);
+    // Liveness is ordered from best to worst. A node that is only suspected keeps its hold.
     let has_stopped = coordinator.liveness > Liveness::Suspect;
     let has_restarted = coordinator.description.boot_id != hold.boot_id;
     if coordinator.role == Some(Role::Worker) && !has_stopped && !has_restarted {
@@ -176,6 +177,7 @@ impl ServiceReconciler<'_> {
     pub(super) fn needs_volumes(&self, task: &Task) -> bool {
         self.claims(task)
             .iter()
+            // A writer creates a binding. A reader only follows one that exists.
             .any(|claim| claim.binds() || self.binding(&claim.name).is_some())
     }
 }

@@ -219,6 +219,7 @@ fn verdict_without_degradation(total: &SplitCounts, thresholds: &Thresholds) -> 
         .filter(|test| test.least_trials(total) >= MIN_REQUESTS)
         .collect();
 
+    // A score of `None`, for too little traffic, compares below every `Some`.
     let is_doubtful = |test: &&Test| test.score(total, thresholds) >= Some(DOUBTFUL);
     if let Some(doubtful) = tests.iter().find(is_doubtful) {
         let summary = format!("not yet certain: {}", doubtful.describe(total));
@@ -249,6 +250,8 @@ fn verdict_without_degradation(total: &SplitCounts, thresholds: &Thresholds) -> 
         .latency
         .count()
         .min(total.canary.latency.count());
+    // The service has requests with a latency, but too few to test it. Below `MIN_REQUESTS`, as for
+    // a service that has only connections, the latency does not delay the verdict.
     if (MIN_REQUESTS..MIN_LATENCY_REQUESTS).contains(&timed_requests) {
         let summary = format!("too few requests to compare the latency: {summary}");
         return (Verdict::Inconclusive, summary);

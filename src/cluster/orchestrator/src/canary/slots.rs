@@ -26,6 +26,7 @@ impl ServiceReconciler<'_> {
         let Some(canary) = self.active_canary() else {
             return BTreeSet::new();
         };
+        // The new revision must not run until its pre-start hook has passed.
         if self.awaits_pre_start() {
             return BTreeSet::new();
         }
@@ -134,6 +135,7 @@ impl ServiceReconciler<'_> {
             // The rollback of the release was refused.
             None => self.is_rollout_paused() && task.is_canary,
         };
+        // After an automatic rollback, `requested` is still the rejected revision.
         is_rejected && !self.needs_replacement(task, self.service.requested())
     }
 }

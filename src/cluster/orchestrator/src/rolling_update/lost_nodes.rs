@@ -31,6 +31,7 @@ impl ServiceReconciler<'_> {
             }
 
             self.stop_task_on_lost_node(id, soft_state);
+            // The call above may have kept the task, or the slot may have a second one.
             if !self.has_live_task(slot) {
                 self.fill_slot(slot, soft_state, new_id);
             }

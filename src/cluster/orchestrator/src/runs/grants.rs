@@ -24,6 +24,7 @@ impl ServiceReconciler<'_> {
         if !self.have_earlier_runs_stopped(run, soft_state) {
             return;
         }
+        // `run` is the committed version, and `next` is the one that this plan will write.
         let Some(next) = runs.active_mut() else {
             return;
         };
@@ -57,6 +58,7 @@ impl ServiceReconciler<'_> {
     /// Returns whether the tasks of all other runs have stopped. See [`Self::has_stopped`].
     fn have_earlier_runs_stopped(&mut self, run: &Run, soft_state: &SoftState) -> bool {
         for id in self.tasks.ids_where(|task| !run.includes(task)) {
+            // A task with `--stop-after-disconnect` may run until its permit has certainly expired.
             if let Some(until) = self.may_run_until(&self.tasks[id], soft_state) {
                 self.wake_at(None, until);
                 return false;
@@ -80,6 +82,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        // Only the tasks of such runs have a `run`. Other tasks need no grant.
         task.run.is_some() && !self.is_granted(task)
     }
 
@@ -153,6 +156,7 @@ impl ServiceReconciler<'_> {
         let ready = self.slots_of_ready_nodes(spec);
         for id in unplaced {
             let slot = self.tasks[id].slot;
+            // A task that has a grant was placed, even if this leader's record of it shows no node.
             if !awaits_placement_record(&self.tasks[id], run) && !ready.contains(&slot) {
                 self.shut_down(id, "its node is no longer available");
             }

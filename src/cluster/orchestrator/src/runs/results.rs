@@ -28,6 +28,7 @@ impl ServiceReconciler<'_> {
     pub(super) fn result_of(&mut self, run: &Run, soft_state: &mut SoftState) -> Option<RunResult> {
         let timers = soft_state.observe_run(self.service.id, run, self.now);
 
+        // An open slot still needs a task. A busy one has a task that is active or stopping.
         let is_working = self.index.count(Mark::JobOpen) + self.index.count(Mark::JobBusy) > 0;
         if !is_working && let Some(result) = self.result_of_tasks(run, soft_state) {
             return Some(result);
@@ -38,6 +39,8 @@ impl ServiceReconciler<'_> {
             return Some(self.timeout_result(run, soft_state));
         }
 
+        // The client of an interactive run sends signals to show that it is still there. Any other
+        // run has no `client`, and no such timeout.
         let last_signal = run.client.map(|_| timers.last_signal);
         if self.is_overdue(None, last_signal, RUN_CLIENT_TIMEOUT) {
             return Some(self.result(RunOutcome::Cancelled, "its client is gone"));

@@ -106,6 +106,7 @@ impl SoftState {
         let timers = self.tasks.entry(task.id).or_default();
         timers.slot = Some((task.service, task.slot));
         if !self.has_observed_tasks {
+            // This is a new leader's first pass. An earlier leader has judged the past attempts.
             timers.initial_attempt = status.map_or(0, |status| status.attempt);
         }
 

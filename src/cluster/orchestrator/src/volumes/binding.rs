@@ -55,6 +55,8 @@ impl ServiceReconciler<'_> {
                 continue;
             }
 
+            // If the volume was in use before its binding, other services may have their own data
+            // under this name on other nodes.
             let separate = if self.has_run(&self.tasks[candidate.task]) {
                 self.services_with_other_copy(&candidate.volume, candidate.node)
             } else {
@@ -128,7 +130,8 @@ impl ServiceReconciler<'_> {
     ) {
         let service = self.service.id;
 
-        // The constraints have changed, and the task mounts the bound volume after all.
+        // The service is listed as separate, but its constraints have changed, and the task mounts
+        // the bound volume after all. It stays separate while its replicas run on several nodes.
         if !binding.applies_to(service) && !self.is_spread(claim) {
             self.volumes.edit(binding).separate.remove(&service);
         }
@@ -145,6 +148,7 @@ impl ServiceReconciler<'_> {
     /// report a host directory or an anonymous volume as missing.
     fn can_check_data(&self, binding: &VolumeBinding) -> bool {
         let node = self.nodes.get(&binding.node);
+        // A derived name stands for a host directory or an anonymous volume.
         !is_derived(&binding.name)
             || node.is_some_and(|node| node.description.protocol.max >= DERIVED_VOLUMES_SINCE)
     }

@@ -62,6 +62,7 @@ impl ServiceReconciler<'_> {
     pub(crate) fn is_with_data(&self, task: &Task) -> bool {
         let node = match self.binding_of(task) {
             Ok(Some(binding)) => Some(binding.node).filter(|node| self.is_member(*node)),
+            // Without a binding, the data is on the node on which the slot last ran.
             Ok(None) => self.unbound_data_of(task).map(|data| data.node),
             Err(_) => None,
         };
@@ -95,6 +96,7 @@ impl ServiceReconciler<'_> {
         let placed = || self.tasks.in_slot(slot).filter(|task| task.node.is_some());
 
         let last = placed().max_by_key(|task| (task.created, task.id))?;
+        // A task has no field for the cause of its stop, so the message identifies it.
         if last.message != VOLUME_STOP_REASON {
             return None;
         }
@@ -128,6 +130,7 @@ impl ServiceReconciler<'_> {
     fn revision_after_move(&self, slot: Slot, new_revision: RevisionId) -> Option<RevisionId> {
         let last = self.stopped_by_hold(slot)?;
         let node = self.binding_of(last).ok().flatten()?.node;
+        // If the data is still on the node of the last task, it has not moved.
         let other_revision = if self.is_with_data(last) {
             last.revision
         } else if self.awaits_pre_start() {

@@ -66,11 +66,15 @@ impl Content {
     pub fn pack(&self, arch: &str, now: u64) -> Result<(Version, ContentImage), CliError> {
         let mut modified = now;
 
+        // The time is part of the digest, so the files are packed with the time of each deployed
+        // version, newest first. An equal digest then means equal files.
         for deployed in self.deployed.iter().rev() {
             let (version, image) = self.pack_at(deployed.modified, arch)?;
             if version == *deployed {
                 return Ok((version, image));
             }
+            // A new version must be later than all deployed ones, even if this machine's clock is
+            // behind.
             modified = modified.max(deployed.modified.saturating_add(1));
         }
 
@@ -98,6 +102,8 @@ impl Content {
             options.insert(FILE_OPTION.to_owned(), true.to_string());
         }
 
+        // A mount has no field for content, so the version goes into the options of a reserved
+        // driver name. The agent fills the volume itself.
         let volume_options = VolumeOptions {
             driver_config: Some(Driver {
                 name: Some(DRIVER.to_owned()),

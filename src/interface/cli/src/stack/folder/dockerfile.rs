@@ -101,6 +101,7 @@ impl Dockerfile {
                         dockerfile.images.insert(base);
                     }
 
+                    // The words are `base AS name`.
                     let name = words.get(2).cloned().unwrap_or_default();
                     workdirs.insert(name.clone(), inherited);
                     dockerfile.stages.push(name);
@@ -146,6 +147,7 @@ impl Dockerfile {
     /// Returns false if `name` is one of the stages so far, or has a variable.
     fn is_image(&self, name: &str) -> bool {
         let has_name = |stage: &String| stage.eq_ignore_ascii_case(name);
+        // `--from=0` refers to a stage by its index.
         let is_stage = name.parse::<usize>().is_ok() || self.stages.iter().any(has_name);
 
         !is_stage && !name.contains('$')

@@ -167,6 +167,7 @@ impl DockerIgnore {
     pub fn parse(text: &str) -> Self {
         let mut rules = Vec::new();
 
+        // U+FEFF is the byte order mark that some editors write.
         for line in text.trim_start_matches('\u{feff}').lines() {
             if line.starts_with('#') {
                 continue;
