@@ -138,6 +138,7 @@ impl Core {
         // The voter set may change only after a leader has read the records of a majority of the
         // voters.
         core.cluster.lease.forbid_changes();
+        // The node had left the cluster, or was removed, before this start.
         if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
             core.end_membership(now);
         }
@@ -238,6 +239,7 @@ impl Core {
         if let Some(first_boot) = boot.first_boot.take() {
             writes.push(disk::put(disk::LEASE, &state.lease));
 
+            // `members` comes from the join response. A node without one founds a new cluster.
             if let Some(members) = first_boot.members {
                 writes.push(disk::put(disk::MEMBERS, &members));
                 joined_members = Some(members);

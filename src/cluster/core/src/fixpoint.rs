@@ -121,6 +121,7 @@ impl Core {
         let mut progressed = self.update_routing(now);
 
         progressed |= self.send_to_leader(now);
+        // If this node's disk is more than a day old, this fetches the leader's records.
         self.disk_age
             .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now.mono);
 

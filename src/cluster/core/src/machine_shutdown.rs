@@ -196,6 +196,8 @@ impl PendingMoves {
                 continue;
             }
 
+            // "Full" means that a task of the service already waits for a node, so no replacement
+            // would fit.
             let is_full = *is_full_by_service
                 .entry(task.service)
                 .or_insert_with(|| lacks_capacity(task.service, store));

@@ -159,6 +159,7 @@ impl Core {
 
             // Replication.
             Message::CompareHash { hash, log_hash } => {
+                // One message compares two things: the command log, and the records outside of it.
                 if log_hash != cluster.log.applied_hash() {
                     cluster.log.synchronize_with(from, now.mono);
                 }
@@ -201,6 +202,7 @@ impl Core {
             } => store.handle_next_page_request(from, nonce, scope, &received),
             Message::Push { mut records } => {
                 replication::drop_forged_records(from, &mut records, None, cluster, outbox);
+                // Only the records that were new to this node are offered for relaying.
                 let new_records = cluster.store.handle_push(from, records, now);
                 self.pusher
                     .queue_relay(new_records, &cluster.members, now.mono);

@@ -204,6 +204,7 @@ impl Members {
         }
 
         let updates = changed.into_iter().map(|node| {
+            // The lease receives `None` for a node that is no member any more.
             let is_member = self.address(node).is_some();
             (node, is_member.then(|| self.liveness(node)))
         });

@@ -276,6 +276,7 @@ impl StoreExt for Store {
             return None;
         };
 
+        // The version of the voter set starts at 0 in each term.
         let is_first_of_term = record.stamp.term == term && voter_set.id.version == 0;
         is_first_of_term.then(|| record.stamp.hlc.wall())
     }

@@ -100,6 +100,8 @@ impl CommandDecider {
             // The command was decided, or its sender has given up.
             if next_id != Some(retirement.command) {
                 self.retirement = None;
+                // `None` ends the retirement, so the lease no longer keeps the node out of the
+                // voter set.
                 cluster.lease.retire(None, now.mono);
                 return true;
             }
@@ -115,6 +117,7 @@ impl CommandDecider {
         };
         let id = next.id;
         let origin = next.origin;
+        // A command that cannot be decoded is refused, so that it does not block the later ones.
         let Ok(command) = codec::decode::<Command>(&next.bytes, MAX_ENTRY_BYTES) else {
             let refusal = Err(RequestError::UnknownRequest);
             let is_confidential = false;
@@ -122,6 +125,8 @@ impl CommandDecider {
             return true;
         };
 
+        // The reply is stored in the log. The fingerprint is stored with it, and shows whether a
+        // retry is really the same request.
         let is_confidential = requests::is_confidential(&command.request);
         let fingerprint = command.fingerprint;
         let mut outcome = requests::validate(&command, origin, cluster, now);

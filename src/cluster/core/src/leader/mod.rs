@@ -381,6 +381,7 @@ impl LeaderState {
             return Step::progress();
         }
 
+        // `is_leading` means more than elected: an entry of this term has been applied.
         self.has_committed = cluster.log.is_leading();
         self.voter_sync.catch_up(
             cluster.me(),
@@ -401,6 +402,7 @@ impl LeaderState {
         let mut progressed = self.voter_sync.check_baseline(context.cluster, now.mono);
 
         progressed |= self.controllers.step(context);
+        // An entry is appended only in a step in which no other work has made progress.
         if !progressed && context.cluster.log.can_append() {
             progressed = self.controllers.append_entry(context);
         }

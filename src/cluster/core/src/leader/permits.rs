@@ -161,6 +161,8 @@ fn decide(
         return PermitDecision::Defer(None);
     };
     let rivals = rivals_of(task, spec, permits, cluster, now.mono);
+    // A task that still has a valid permit, as from the previous leader, need not wait for its
+    // rivals.
     if !owns_slot(request, &rivals, permits)
         && let Some(at) = first_permit_delay(task, &rivals, cluster, now.mono)
     {

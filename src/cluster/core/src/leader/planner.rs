@@ -138,6 +138,8 @@ impl Planner {
 
         self.queue_for_log(writes.ordered, writes.rollbacks, &cluster.store);
 
+        // `own_seq` advances with each record that this node writes. The statuses belong to other
+        // nodes, so their deletions have no leader's term (`Term::ZERO`).
         let seq_before = cluster.store.own_seq();
         cluster.store.write(writes.decisions, self.term, now);
         cluster

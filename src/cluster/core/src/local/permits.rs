@@ -80,6 +80,8 @@ impl PermitClient {
         executor: &mut Executor,
         now: Now,
     ) -> Option<(NodeId, Message)> {
+        // This is the shortest timeout among the local tasks. `None` means that none needs a
+        // permit.
         let Some(disconnect_timeout) = executor.disconnect_timeout() else {
             self.next_request_at = None;
             return None;
@@ -133,6 +135,8 @@ impl PermitClient {
         let number = (self.number + 1).max(generation << 32);
         self.number = number;
 
+        // A task that this request reports as not running accepts no response to an earlier
+        // request.
         let previous = std::mem::take(&mut self.oldest_valid_numbers);
         for request in requests {
             let oldest_valid = match previous.get(&request.task) {
@@ -192,6 +196,8 @@ impl PermitClient {
             executor.handle_permit(*task, sent_at, now);
         }
 
+        // The leader can respond to one request several times. Only the first response sets the
+        // timer.
         if number == self.number && !self.has_response {
             self.has_response = true;
             self.next_request_at = self.next_request_after(sent_at, &granted, executor);

@@ -101,6 +101,7 @@ impl TaskKeys {
             None => None,
         };
 
+        // The stored spec has a placeholder in place of a sealed environment.
         let spec = if spec::has_env_placeholder(&spec.task.container.env) {
             self.open_spec(task.revision, revision)?
         } else {

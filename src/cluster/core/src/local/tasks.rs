@@ -133,6 +133,7 @@ impl LocalTasks {
     /// Records the volumes whose data is missing, and marks the tasks whose volume has entered or
     /// left that list.
     pub fn set_missing_volumes(&mut self, problems: &[NodeProblem]) {
+        // The subject of each problem is a volume.
         let subjects = problems
             .iter()
             .filter_map(|problem| problem.subject.as_ref());
@@ -166,6 +167,8 @@ impl LocalTasks {
             }
             Key::TaskStatus(id) => {
                 self.served_ports.task_changed(id, store);
+                // If the record of a local task's status was deleted or overwritten, write it
+                // again.
                 self.restore_status(id, store);
 
                 // The anonymous volumes in a task's status are part of its assignment.

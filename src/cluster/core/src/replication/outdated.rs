@@ -175,6 +175,7 @@ impl DiskAge {
         for record in store.records() {
             let (log, _) = record.position();
             let is_current = log == own_log || snapshot.records.get(&record.key) == Some(record);
+            // An ordered record comes from the command log, which needs no repair.
             if is_current || record.key.is_ordered() {
                 continue;
             }

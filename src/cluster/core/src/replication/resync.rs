@@ -261,6 +261,7 @@ impl Resync {
 /// write it, and its author may have been a worker when they received it.
 fn is_doubtful(record: &Record, cluster: &ClusterState) -> bool {
     let author = record.stamp.author;
+    // An ordered record comes from the command log, so every full node accepts it.
     if record.key.is_ordered() || author == cluster.me() {
         return false;
     }

@@ -131,6 +131,8 @@ impl Submission {
         ticket: Ticket,
         cluster: &ClusterState,
     ) -> Result<Self, RequestError> {
+        // The cluster refuses the connections of a removed node, so the decision may never arrive
+        // here.
         let reply_kind = if command.request.removes_node(cluster.me()) {
             ReplyKind::OwnMembership
         } else {
@@ -170,6 +172,7 @@ impl OpenRequests {
         let timeout = match kind {
             BarrierKind::Write => COMMIT_TIMEOUT,
             BarrierKind::Read if cluster.leader(now).is_some() => READ_BARRIER_TIMEOUT,
+            // A read does not wait for an election.
             BarrierKind::Read => Duration::ZERO,
         };
         self.await_barrier(id, AfterBarrier::Reply, timeout, cluster, now);
@@ -350,6 +353,7 @@ impl OpenRequests {
         };
         self.requests.remove(&id);
 
+        // Otherwise the command may have been decided, but the log no longer keeps that reply.
         let Outcome::Decided {
             index,
             reply: bytes,

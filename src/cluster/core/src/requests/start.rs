@@ -63,6 +63,7 @@ impl Core {
                     request: request.clone(),
                     actor,
                     fingerprint,
+                    // The pins identify the existing objects that the request is meant for.
                     pins: Pin::all_of(&definition.pins, &self.cluster.store),
                 };
                 self.start_command(id, &command, definition, ticket, queue, now)
@@ -129,6 +130,7 @@ impl Core {
     ) -> Result<(), RequestError> {
         let mut warnings = Vec::new();
         match write {
+            // This node leaves without a quorum, so the cluster still lists it.
             LocalWrite::Abandon => self.end_membership_without_entry(now),
             LocalWrite::RemoveQueued(command) => {
                 warnings.extend(self.requests.queue.remove(command, &mut self.outbox)?);
@@ -139,6 +141,7 @@ impl Core {
                     audit.record_access(&object, &mut self.cluster, now);
                 }
             }
+            // Tests use this to imitate a record of a later release.
             LocalWrite::Unknown { key, value } => {
                 let key = Key::Unknown(Box::new(key.clone()));
                 let value = value.map(|value| Value::Unknown(Box::new(value.clone())));

@@ -252,6 +252,7 @@ impl Deregistrations {
                 requests.add_all(&round.awaited);
             }
         }
+        // `refresh` has dropped the tasks that have already ended.
         self.rounds.retain(|round| !round.tasks.is_empty());
 
         requests.send(

@@ -319,6 +319,8 @@ impl Routes {
 
         let mut routed = Vec::new();
         for (task, version) in std::mem::take(&mut self.awaited_versions) {
+            // A task without a version began to wait before the latest `publish`, so the latest
+            // table has its address.
             let version = version.unwrap_or(self.version);
             if version <= applied {
                 routed.push(task);

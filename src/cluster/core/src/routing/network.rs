@@ -221,6 +221,7 @@ impl NetworkRoutes {
         }
 
         self.running.remove(&id);
+        // The copy of a deleted record in `local_records` was kept only for the running container.
         if store.task(id).is_none() {
             self.task_changed(id, store);
         }
@@ -349,6 +350,7 @@ impl NetworkRoutes {
         self.builder.set_transport(transport(store));
 
         let networks = self.connected_networks(store);
+        // The ingress network is left out while its subnet overlaps that of another network.
         let ingress = cluster
             .ingress_of(self.me)
             .filter(|ingress| !overlaps_any(ingress.subnet, &networks));
@@ -368,6 +370,7 @@ impl NetworkRoutes {
     /// Returns the services that have names or addresses on a network.
     fn services_on(&self, network: ObjectId) -> Vec<ServiceId> {
         self.network_users
+            // The entries are sorted by network, and 0 is the lowest id of a service.
             .counts_from((network, ServiceId::from_u128(0)))
             .map(|(entry, _count)| *entry)
             .take_while(|(other, _)| *other == network)

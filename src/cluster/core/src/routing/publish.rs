@@ -131,6 +131,8 @@ impl Routes {
         }
 
         for task in std::mem::take(&mut self.changed_addresses) {
+            // A draining target is finishing its open connections. It stays only while the task's
+            // container still runs at that address.
             let address = executor.address(task);
             changed |= self.router.prune_draining_targets(task, address);
         }
@@ -199,6 +201,7 @@ impl Routes {
             routes,
             access: port_access(spec, ports),
             canary: canary_traffic(id, store),
+            // `peer migrate` sets this label.
             handover: PortOwner::from_labels(&spec.labels),
         };
         self.router.update(id, &published, endpoints.into_iter())

@@ -39,8 +39,8 @@ impl ServiceReconciler<'_> {
             return Some(self.timeout_result(run, soft_state));
         }
 
-        // The client of an interactive run sends signals to show that it is still there. Any other
-        // run has no `client`, and no such timeout.
+        // The client of a command that is not detached sends signals to show that it is still
+        // there. Any other run has no `client`, and no such timeout.
         let last_signal = run.client.map(|_| timers.last_signal);
         if self.is_overdue(None, last_signal, RUN_CLIENT_TIMEOUT) {
             return Some(self.result(RunOutcome::Cancelled, "its client is gone"));

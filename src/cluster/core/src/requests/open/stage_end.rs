@@ -59,6 +59,8 @@ impl OpenRequests {
             Stage::Barrier { next, .. } => {
                 return self.handle_barrier_failed(id, next, cluster, outbox, now.mono);
             }
+            // A removed node may never receive the decision, so the removal itself counts as
+            // success.
             Stage::Submitted { reply_kind, .. } if is_removal_done(reply_kind, cluster) => {
                 Ok(WriteReceipt {
                     id: cluster.me().to_string(),
@@ -86,6 +88,7 @@ impl OpenRequests {
             Stage::Local { .. } => Err(RequestError::DiskFailing {
                 reason: outbox.disk_error().unwrap_or("timed out").to_owned(),
             }),
+            // `Queued` is an `Err` because the request has not taken effect yet.
             Stage::Queueing { persist, ticket } if outbox.is_durable(persist) => {
                 Err(RequestError::Queued {
                     command: ticket.command,

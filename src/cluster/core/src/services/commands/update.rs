@@ -41,6 +41,7 @@ impl ServiceValidator<'_> {
         new_object: Option<PublicId>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
+        // The internal job of a hook or a command, which another service owns, cannot be updated.
         let mut service = self.find_unowned(id, version)?;
         let old_spec = self.specs.get(service.current).map(Arc::as_ref);
 
@@ -59,6 +60,8 @@ impl ServiceValidator<'_> {
             &self.nodes,
         )?);
         check_data(&spec, Some(&service), self.store, self.specs)?;
+        // If the spec declares that its data does not matter, its volumes are no longer tied to a
+        // node.
         let released = release_disowned(&spec, &service, self.store, self.specs);
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
@@ -81,10 +84,13 @@ impl ServiceValidator<'_> {
 
         // These are repeated, because `docker stack deploy` prints the warnings of updates only.
         warnings.extend(about_labels);
+        // This records a restriction if the update closes or limits a port. It needs the service's
+        // old ports, so it comes before they are replaced.
         warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
 
         service.retired_ports = self.retired_ports(&service, &new.parsed, &ports);
         service.ports = ports;
+        // This is Docker's `PreviousSpec`. The target of a rollback is another field, `previous`.
         service.before_last_write = Some(service.current);
         service.updated = now.wall;
 
@@ -162,6 +168,8 @@ impl ServiceValidator<'_> {
             service.previous = Some(self.rollback_target(&service, is_same_spec));
         }
         service.blocked_revisions = self.store.blocked_revisions(&service);
+        // The hook does not run again. The new revision waits for the runs of the last requested
+        // one.
         if action == HookAction::Keep {
             service.pre_start = service.requested_hook();
         }
