@@ -173,6 +173,7 @@ impl<'a> Planner<'a> {
         if next_check.since(self.now) > CHECK_INTERVAL * 2 {
             *next_check = self.now;
         }
+        // x
         let next_check = *next_check;
 
         let store = &self.cluster.store;

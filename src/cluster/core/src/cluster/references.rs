@@ -152,6 +152,8 @@ impl<'a> Resolver<'a> {
     ) -> Option<OverlayAttachment> {
         let is_attachable = self.store.subnet(network)?.attachable;
         let block = if is_attachable {
+            // A missing entry has yet to arrive. An entry of `None` means that the node has no
+            // block.
             *self.store.node_blocks(node)?.blocks.get(&network)?
         } else {
             None

@@ -91,6 +91,7 @@ impl<'a> TlsRecords<'a> {
 
         let mut added: BTreeMap<&HostName, Vec<&Certificate>> = BTreeMap::new();
         for certificate in store.certificates() {
+            // Only a certificate that the CA has issued has an `issuance`.
             if certificate.issuance.is_some() {
                 continue;
             }
@@ -217,6 +218,7 @@ impl<'a> TlsRecords<'a> {
             .added_for(host)
             .into_iter()
             .filter(|certificate| certificate.is_valid(self.now))
+            // This is when the leader starts to order a successor of the added certificate.
             .map(|certificate| schedule::handover_time(&certificate.chain))
             .max();
         if let Some(until) = covered_until
@@ -259,6 +261,7 @@ impl<'a> TlsRecords<'a> {
     /// Returns when a host with [`Provider::Acme`] needs a new certificate.
     pub fn due_at(&self, host: &HostName) -> WallTime {
         let order = self.store.certificate_order(host);
+        // An operator has requested a renewal.
         if order.is_some_and(|order| order.is_requested) {
             return AT_ONCE;
         }

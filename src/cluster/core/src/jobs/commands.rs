@@ -193,6 +193,7 @@ pub fn unscheduled_warning(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Opti
 fn stored_or_new(job: &Service, store: &Store, now: WallTime) -> JobRuns {
     match store.job_runs(job) {
         Some(runs) => runs.clone(),
+        // The first id is the owner. A scheduled job owns its own runs.
         None => JobRuns::new(job.id, job.id, now),
     }
 }

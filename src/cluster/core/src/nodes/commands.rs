@@ -47,6 +47,7 @@ pub fn define_update<'a>(
     let action = Action::Derived(Box::new(move |cluster| update_action(id, role, cluster)));
     let definition = Definition::new(action, move |context| {
         let cluster = &mut *context.cluster;
+        // A node's role and its label `peer.tls` decide which TLS private keys it may hold.
         let access = new_key_access(id, role, labels, cluster);
         let key_changes = key_holders::access_changes(id, access, cluster);
         let key_warnings = key_holders::access_warnings(id, access, cluster, context.now.wall);
@@ -87,6 +88,7 @@ fn update(
 ) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
     let key = Key::NodeSpec(id);
+    // `version` is the one that the client has read. Without one, the update is unconditional.
     if version.is_some() && version != Some(cluster.store.index(&key).unwrap_or_default()) {
         return Err(RequestError::OutOfSequence);
     }
@@ -148,6 +150,7 @@ fn with_role(
         Role::Full => write.changes.extend(cluster.grant_current_key(&admission)?),
         Role::Worker => {
             check_demotion(id, cluster)?;
+            // The leader then moves the node out of the voter set before it appends this write.
             write.departing = Some(id);
             if !is_injected(Bug::NoRotationAfterDemotion) {
                 write.changes.extend(cluster.rotate_key(Some(id)));

@@ -145,6 +145,7 @@ fn assign_dynamic_ports(
         .iter()
         .map(|port| (port.protocol, port.published))
         .collect();
+    // These are the ports of the HTTP and HTTPS listeners.
     let edge_ports = users.store.edge_settings().ports();
 
     for port in &mut ports {

@@ -166,6 +166,7 @@ pub(crate) fn update(
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     let old = find(kind, id, store)?;
+    // `version` is the one that the client has read. Without one, the update is unconditional.
     if version.is_some() && version != store.index(&Key::Object(kind, id)) {
         return Err(RequestError::OutOfSequence);
     }

@@ -45,6 +45,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.extend(survey.stuck_drain(*node));
         }
 
+        // The internal job of a hook or a one-off command gets none of the conditions below.
         if service.owner.is_some() {
             continue;
         }

@@ -90,6 +90,8 @@ impl Query<'_> {
         let status = self.cluster.store.status_of(task);
 
         let is_complete = status.is_some_and(|status| status.phase == TaskPhase::Complete);
+        // `Remove` is the last desired state. Such a task is about to be deleted, and does not
+        // count.
         if is_complete && task.desired < DesiredState::Remove {
             let run = RunKey {
                 revision: task.revision,

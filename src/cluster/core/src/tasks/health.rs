@@ -157,6 +157,7 @@ impl LiveTask<'_> {
             return TaskHealth::Starting;
         }
 
+        // A volume is held, and its tasks stay stopped, while its data is copied, as in a move.
         if let Some(obstacle) = self.held_volume() {
             return TaskHealth::Blocked(obstacle);
         }

@@ -106,6 +106,7 @@ fn check_second_writer(
     }
 
     let name = &service.name;
+    // The comparison needs the other service's real environment, which is stored encrypted.
     let opened = spec_with_env(service, store, keyring);
     if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other)) {
         let reason = format!(
@@ -161,6 +162,7 @@ fn split_volume(
 ) -> Option<String> {
     for (writer, other) in [(first, second), (second, first)] {
         let claims = writer.plain_claims().into_iter().filter(VolumeClaim::binds);
+        // `directory_of` recognizes the claims of host directories, which do not count.
         for claim in claims.filter(|claim| directory_of(&claim.name).is_none()) {
             let name = claim.name;
             let is_per_node = other.per_node_volumes().contains(name.as_str());

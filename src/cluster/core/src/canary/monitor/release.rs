@@ -87,6 +87,8 @@ impl Release {
         let previous = latest.filter(|old| {
             old.generation == traffic.generation && old.started_us == traffic.started_us
         });
+        // The new counts cover the time from `since` to `sent_us`. Both are from the sender's
+        // clock.
         let since = MonoTime(previous.map_or(traffic.started_us, |old| old.sent_us));
         let is_recent = MonoTime(traffic.sent_us).since(since) <= MAX_RECENT;
 
@@ -175,6 +177,7 @@ impl Release {
     /// Runs the analysis, and updates the finding.
     fn assess(&mut self, policy: Option<&CanaryPolicy>) {
         let thresholds = policy.and_then(|policy| policy.analysis.as_ref());
+        // A bad verdict is final, unless the analysis has been turned off.
         if self.finding.verdict.is_worse() && thresholds.is_some() {
             return;
         }

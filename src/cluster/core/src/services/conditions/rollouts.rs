@@ -165,12 +165,14 @@ impl<'a> ServiceSurvey<'a> {
         }
 
         let progress = self.query.cluster.store.progress(self.service.id)?;
+        // `before_last_write` is the revision that the rollback has left.
         let reverted = progress
             .outcome(self.service.before_last_write?)
             .filter(|outcome| outcome.was_reverted)?;
 
         match &reverted.verdict {
             RolloutVerdict::Paused(cause) | RolloutVerdict::Failed(cause) => Some(cause.clone()),
+            // The rollback came while the update was still in progress.
             RolloutVerdict::Superseded if self.was_overdue(reverted.revision) => {
                 Some("it had not converged".to_owned())
             }

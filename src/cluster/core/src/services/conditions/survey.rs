@@ -69,6 +69,7 @@ impl<'a> ServiceSurvey<'a> {
         for (slot, tasks) in &by_slot {
             survey.add_slot(*slot, tasks);
         }
+        // The slots that had ended before the restore of a backup have no tasks.
         if let Some(run) = service.restored_progress() {
             survey.slots += run.completed.union(&run.failed).count();
         }
@@ -87,7 +88,8 @@ impl<'a> ServiceSurvey<'a> {
             return;
         }
 
-        // As in Swarm, a global service needs no task on a node that is down.
+        // As in Swarm, a global service needs no task on a node that is down. The exception is a
+        // job whose task there may not be replaced, because its outcome is unknown.
         let is_lost_job =
             self.spec.mode.is_job() && tasks.iter().any(|task| self.query.is_lost(task));
         if let Slot::Node(node) = slot
