@@ -138,7 +138,7 @@ impl Core {
         // The voter set may change only after a leader has read the records of a majority of the
         // voters.
         core.cluster.lease.forbid_changes();
-        // The node had left the cluster, or was removed, before this start.
+        // The node has left the cluster without an entry in its command log that removes it.
         if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
             core.end_membership(now);
         }

@@ -173,7 +173,6 @@ impl<'a> Planner<'a> {
         if next_check.since(self.now) > CHECK_INTERVAL * 2 {
             *next_check = self.now;
         }
-        // x
         let next_check = *next_check;
 
         let store = &self.cluster.store;
@@ -184,6 +183,7 @@ impl<'a> Planner<'a> {
             .min_by_key(|(due, _)| *due);
 
         let is_scheduled = true;
+        // The earliest backup starts if it is due, unless the repository's check was due before it.
         if let Some((due, backup)) = first
             && due <= self.now.min(next_check)
         {

@@ -41,6 +41,8 @@ impl VolumeGroup<'_> {
 
         if let Some(policy) = self.policy {
             job.method = policy.method.clone();
+            // The retention applies only to the policy's own repository. Any other keeps all
+            // snapshots.
             if policy.repository.as_deref() == Some(repository) {
                 job.keep = policy.keep;
             }
@@ -97,6 +99,8 @@ pub fn groups_of<'a>(
 
     let mut groups = Vec::new();
     for (slot, mut volumes) in volumes_by_slot(service, spec, cluster) {
+        // A binding does not apply to a service that has its own data under that name on another
+        // node.
         volumes.retain(|name| {
             let binding = store.volume(name);
             binding.is_some_and(|binding| binding.applies_to(service.id))

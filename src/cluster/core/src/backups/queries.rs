@@ -156,6 +156,7 @@ impl Query<'_> {
     fn may_have_left_lock(&self, operation: &Operation) -> bool {
         let node = operation.assignment.map(|assignment| assignment.node);
         let outcome = operation.outcome.as_ref();
+        // An operation without an outcome counts too, because it may have been interrupted.
         node == Some(self.cluster.me()) && outcome.is_none_or(|outcome| outcome.error.is_some())
     }
 
@@ -168,6 +169,7 @@ impl Query<'_> {
 
     fn is_this_agent(&self, assignment: Assignment) -> bool {
         let own = self.cluster.store.description(self.cluster.me());
+        // `boot_id` changes with each start of the agent, so a restarted agent has no assignments.
         own.is_some_and(|own| own.id == assignment.node && own.boot_id == assignment.boot_id)
     }
 

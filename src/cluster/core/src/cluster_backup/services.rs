@@ -157,6 +157,7 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
     for task in cluster.store.tasks_of(service.id) {
         let slot = match task.slot {
             Slot::Replica(number) => JobSlot::Replica(number),
+            // The nodes of the restored cluster have new ids, so the hostname identifies the slot.
             Slot::Node(node) => JobSlot::Host(cluster.store.hostname(node)),
         };
         let status = cluster.store.status_of(task);

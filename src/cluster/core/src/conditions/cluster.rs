@@ -64,6 +64,7 @@ fn quorum(query: &Query<'_>) -> Option<Condition> {
         ));
     }
 
+    // A majority of the voters would remain after one more failure.
     let survives_failure = alive.saturating_sub(1) * 2 > total;
     if alive == total || survives_failure {
         return None;

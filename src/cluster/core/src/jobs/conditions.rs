@@ -55,6 +55,7 @@ pub fn volume_borrower<'a>(query: &Query<'a>, service: &Service) -> Option<&'a s
         };
 
         let volumes = spec.exclusive_volumes(service.public_id(), ONE_OFF_SLOT, store);
+        // A scheduled job is listed as the owner of its own runs, which do not count.
         if runs.job != service.id && !volumes.is_empty() {
             return store.service(runs.job).map(|job| job.name.as_str());
         }
@@ -184,6 +185,8 @@ fn schedule_ahead(
 ) -> Option<Condition> {
     let soon = now + SCHEDULE_CLOCK_TOLERANCE;
     let next = runs.next_instant(schedule, soon)?;
+    // `next` skips the instants that count as recorded. If the schedule alone gives the same one,
+    // none is skipped.
     if schedule.next_after(soon) == Some(next) {
         return None;
     }

@@ -90,6 +90,7 @@ pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), Requ
             }
         }
 
+        // A container is about to start on the network, and is not listed yet.
         if attachments.starting.contains(&network.id) {
             return Err(RequestError::NetworkInUse {
                 network: network.name.clone(),

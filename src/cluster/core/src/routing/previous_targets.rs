@@ -140,6 +140,7 @@ pub fn moves_between(old: &[Route], new: &[Route]) -> Vec<TargetMove> {
     // The new targets that get no move.
     let mut excluded = BTreeSet::new();
     for route in new {
+        // A redirect has no target.
         let Some(proxy) = route.proxy() else {
             continue;
         };

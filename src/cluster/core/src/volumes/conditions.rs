@@ -184,6 +184,7 @@ fn long_hold(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
         ));
     }
 
+    // `index` is the version of the binding's record, so this is the time since its last change.
     if age(query, view.index.wall()) < HOLD_GRACE {
         return None;
     }

@@ -149,6 +149,7 @@ impl<'a> RouteCheck<'a> {
             return Err(needed_by(&self.spec.name));
         }
 
+        // The service already publishes the port, so this change adds no conflict.
         if let Some(service) = self.store.service(self.id)
             && publishes_tcp(&service.ports, port)
         {

@@ -98,6 +98,7 @@ fn account_failed(acme_hosts: &[HostName], records: &TlsRecords<'_>) -> Option<C
     let attempts = records.account_attempts()?;
     let error = attempts.error.as_ref()?;
 
+    // Only the lack of a usable account counts as blocking the hosts' orders.
     let (action, blocked_hosts) = match records.usable_account() {
         Some(account) if records.is_account_exposed(account) => ("given a new key", &[][..]),
         Some(_) => ("updated", &[][..]),

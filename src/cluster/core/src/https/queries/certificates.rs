@@ -82,6 +82,7 @@ impl<'a> OrderReader<'a> {
     fn acme_progress(&self, host: &HostName) -> OrderProgress {
         let records = &self.records;
         let attempts = records.order_attempts(host);
+        // Whether an attempt is running depends on the leader's term. Without a leader, none is.
         let is_running = attempts
             .zip(self.term)
             .is_some_and(|(attempts, term)| TlsRecords::is_running(attempts, term));
@@ -161,6 +162,7 @@ impl Query<'_> {
                 status: status(Some(certificate), progress, records.now),
             });
         }
+        // The loop above has removed the hosts that have an issued certificate.
         for (host, progress) in orders {
             views.push(CertificateView {
                 id: CertificateId::Issued(host.clone()),

@@ -103,6 +103,7 @@ impl Query<'_> {
             has_disk_pressure: node.has_disk_pressure,
             is_drained: node.spec.availability == Availability::Drain,
             is_excluded: !node.satisfies_all(users.spec),
+            // This breaks ties equally on every node. `key` only turns the image's name into an id.
             hash: rendezvous_hash(key, node.id),
         });
 

@@ -88,6 +88,7 @@ impl ServiceValidator<'_> {
         let PreStartState::Unknown(_) = self.store.requested_hook_state(service) else {
             return false;
         };
+        // `--force` changes the counter `force_update`.
         if old.is_none_or(|old| old.task.force_update != new.task.force_update) {
             return false;
         }
@@ -120,6 +121,7 @@ impl ServiceValidator<'_> {
             let cause = RunCause::PreStart { step, steps };
             let run = Run::new(id, cause, now.wall, hook.timeout);
 
+            // Each step overwrites this, so the owner ends up waiting for the last one.
             owner.pre_start = Some(PreStartRun {
                 job: draft.job.id,
                 number: draft.runs.push(run, now.wall),

@@ -178,6 +178,7 @@ fn direct_address(node: NodeId, cluster: &ClusterState) -> Option<Ipv4Addr> {
 /// Returns a worker's standalone containers with only the addresses that are in its own blocks. Any
 /// other address could belong to a container on another node.
 fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Attachments {
+    // `None` if the node has no blocks at all, or none on this network.
     let block = |network: &ObjectId| *blocks?.blocks.get(network)?;
 
     let mut confined = attachments.clone();

@@ -92,6 +92,7 @@ fn admit(
     };
     let mut changes = Changes::new();
     if token.role == Role::Full {
+        // A worker may not choose its own labels.
         spec.labels = candidate.labels;
         changes.extend(cluster.grant_current_key(&admission)?);
     }

@@ -80,6 +80,7 @@ pub(super) fn store_issued(
     };
 
     let mut write = put_certificate(new);
+    // The stored certificate stays, so only the order changes.
     if !is_better {
         write.changes.clear();
     }
