@@ -121,7 +121,8 @@ impl ServiceReconciler<'_> {
         }
 
         // As in Swarm, a task that has used up its restarts stays down until the spec changes. A
-        // task that an automatic rollback has left in its slot is not replaced either.
+        // rollback also keeps a task if going back would repeat a one-shot task, such as a
+        // migration.
         if self.will_not_restart(task.id) || self.is_kept_after_rollback(task) {
             return None;
         }
@@ -205,7 +206,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // While a rollout is paused, new tasks get the revision from before it.
+        // While a rollout is paused, new tasks normally get the revision from before it.
         let previous_revision = self.revision_for_new_tasks(task.slot);
         if task.revision == previous_revision {
             return false;

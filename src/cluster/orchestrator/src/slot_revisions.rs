@@ -28,6 +28,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns the revision that all slots should run in the end.
     pub(super) fn target_revision(&self) -> RevisionId {
+        // A job's active run keeps its own revision, even if the job has been updated since.
         match self.active_run {
             Some(run) => run.revision,
             None => self.service.current,
@@ -67,6 +68,7 @@ impl ServiceReconciler<'_> {
             return earlier;
         }
 
+        // `from` is the revision from before the rollout. The injected bugs exist only in tests.
         let mut pinned = None;
         if self.is_rollout_paused() && !is_injected(Bug::PausedUpdateUsesNewRevision) {
             pinned = self.rollout.as_ref().and_then(|rollout| rollout.from);

@@ -48,6 +48,7 @@ impl ServiceReconciler<'_> {
         let mut desired = match spec.mode {
             Mode::Replicated(replicas) => self.replica_slots(replicas),
             Mode::Global | Mode::GlobalJob => self.node_slots(spec),
+            // `reconcile_job` selects the slots of such a job itself.
             Mode::ReplicatedJob { .. } => BTreeSet::new(),
         };
         self.remove_slots_held_by_jobs(spec, &mut desired);

@@ -134,6 +134,7 @@ impl Worklist {
                 })
                 .collect(),
             Scope::All => {
+                // `None` sorts before every slot, so this is the service's first possible key.
                 let first = TimerOwner {
                     service,
                     slot: None,

@@ -63,6 +63,7 @@ fn complete_restore_advice(query: &Query<'_>, condition: &mut Condition) {
     }
 
     let volume = &condition.subject.name;
+    // `None` if the volume's service has no dump.
     let Some(scope) = policies::dump_scope(volume, query.cluster) else {
         return;
     };

@@ -137,6 +137,8 @@ impl ClusterState {
 
         self.lease.set_worker(node, is_worker, now);
         if node == self.me() {
+            // A worker passes on only its own records, because other nodes accept no others from
+            // it.
             self.store.set_relaying(!is_worker);
         }
         true

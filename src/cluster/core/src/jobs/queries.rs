@@ -15,6 +15,8 @@ impl<'a> Query<'a> {
         let store = &self.cluster.store;
         let service = store.service(id)?;
 
+        // A service with an owner is itself the job of a hook or a command, and has only its own
+        // runs.
         let records: Vec<&JobRuns> = match service.owner {
             Some(_) => store.job_runs(service).into_iter().collect(),
             None => store.runs_owned_by(id).collect(),
@@ -103,6 +105,7 @@ impl<'a> Query<'a> {
         let message = match result {
             Some(result) => Some(result.message.clone()),
             None if run.is_cancelling => Some("cancelling".to_owned()),
+            // The run is still queued behind the job's active one.
             None if run.activated.is_none() => self.queue_wait_reason(job),
             None => tasks.iter().find_map(|task| self.start_wait_reason(task)),
         };

@@ -146,7 +146,8 @@ impl Core {
         // The merge consumes the page, and only a worker needs the sender's versions afterwards.
         let sender_versions = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
         let rejected_before = cluster.store.rejected_count();
-        // A delta is incomplete while more pages follow, or if the store has rejected a record.
+        // A delta is incomplete while more pages follow, or if the store has rejected a record that
+        // `from` had accepted from another node.
         let is_complete = cluster.store.handle_delta(from, page, now);
 
         // Only a complete delta from a full node counts as being in sync.

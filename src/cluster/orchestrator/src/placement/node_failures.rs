@@ -29,6 +29,7 @@ impl ServiceReconciler<'_> {
             let failure = Failure {
                 revision: task.revision,
                 node: status.node,
+                // Only `Failed` and `Rejected` are not below `Failed`, so `None` means failing now.
                 recovered_at: (status.phase < TaskPhase::Failed).then_some(status.since),
             };
             let slot_failures = self.index.failures.entry(task.slot).or_default();

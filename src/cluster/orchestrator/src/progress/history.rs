@@ -68,7 +68,8 @@ impl ServiceReconciler<'_> {
             });
         }
 
-        // A rollback selects an earlier revision again, which then needs a new outcome.
+        // A rollback selects an earlier revision again, which then needs a new outcome. Also drop
+        // the revisions whose spec is gone, and those of a removed service with the same name.
         outcomes
             .into_iter()
             .filter(|outcome| outcome.revision != self.service.requested())

@@ -108,6 +108,7 @@ impl ServiceReconciler<'_> {
             return !claim.binds();
         }
 
+        // A binding that this plan has created or changed is not committed yet.
         !self.volumes.changed.contains_key(&claim.name)
     }
 

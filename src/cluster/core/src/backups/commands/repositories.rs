@@ -64,6 +64,7 @@ pub(super) fn add(
 
     // The earlier snapshots may not exist at the new location.
     if has_moved {
+        // `write.object` is the repository's name.
         let changes = forget_successes(&write.object, cluster);
         write.changes.extend(changes);
     }

@@ -77,6 +77,8 @@ impl Planner<'_> {
             (attempts, issued.map(|issued| issued.chain.not_after))
         });
 
+        // Two limits apply: the orders in the recent period, and the jobs that run at the same
+        // time.
         let mut recent_orders = records.recent_orders();
         let budget = MAX_ACME_ORDERS.saturating_sub(recent_orders.len());
         for host in ready.into_iter().take(budget.min(MAX_ACME_JOBS - running)) {

@@ -69,6 +69,7 @@ impl Query<'_> {
                 Some(target) => *counted
                     .entry(target)
                     .or_insert_with(|| self.target_tasks(target)),
+                // A redirect has no destination.
                 None => TargetTasks::default(),
             };
             let address_conflict = self.address_conflict(service, route);

@@ -59,6 +59,8 @@ impl<'a> TlsRecords<'a> {
             return AT_ONCE;
         }
 
+        // A change of the settings ends the cluster's own backoff, but not the wait that the CA has
+        // requested (`retry_after`).
         if self.has_same_settings(attempts) {
             attempts.backoff_until.max(attempts.retry_after)
         } else {
@@ -116,6 +118,7 @@ impl<'a> TlsRecords<'a> {
             return None;
         }
 
+        // An order whose key is exposed is not continued.
         (pending.key_generation >= self.generations.site).then_some(pending)
     }
 

@@ -47,6 +47,7 @@ impl ServiceValidator<'_> {
             self.check_volumes_are_free(&owner, serving)?;
         }
 
+        // A run with a client starts only once that client has attached, and ends if it goes away.
         let client = (!is_detached).then(RunClient::default);
         let task = OwnedTask::OneOff(command);
         self.write_command(&owner, &revision, task, timeout, client, now)

@@ -114,6 +114,7 @@ fn leaked_paths(
         }
     }
 
+    // `exposes` is stricter than `copies`: it also counts what a `RUN` mount or a base image reads.
     for file in build.private_files.iter().map(|file| resolve(file)) {
         if file.is_file() && context.exposes(&file) {
             leaked.insert(file);

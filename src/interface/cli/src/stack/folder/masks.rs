@@ -68,6 +68,7 @@ async fn image_has_files(image: &str, path: &str) -> Result<bool, CliError> {
     let failure =
         |reason: &str| CliError::new(format!("cannot read {path} in the built image: {reason}"));
 
+    // `docker cp` needs a container. It is never started, so its command need not exist.
     let mut create = docker();
     create.args(["create", "--network=none", image, "/never-started"]);
     let created = create.output().await;

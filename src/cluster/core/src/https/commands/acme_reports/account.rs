@@ -104,6 +104,7 @@ fn close_attempt(
         ..attempts.clone()
     };
     Some(state_change(AcmeState {
+        // The attempts hold the backoff, so `None` ends it.
         account_attempts: keeps_backoff.then_some(closed),
         ..state.clone()
     }))
