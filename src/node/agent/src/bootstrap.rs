@@ -78,6 +78,7 @@ pub(super) async fn load_or_create_identity(
         });
     }
 
+    // When restoring a backup, this marks the directory and returns the backup's cluster id.
     let restored_cluster = super::restore::begin(config.restore.as_ref(), dir)?;
     let membership = match &config.join {
         Some(join) => join_cluster(join, dir, config, now).await?,
@@ -120,6 +121,7 @@ fn check_cluster(
             hint: "run `peer leave` to leave that cluster, or use a different --data-dir and \
                    --socket to keep both",
         }),
+        // An invalid token passes too, because it names no other cluster.
         _ => Ok(()),
     }
 }

@@ -135,6 +135,7 @@ impl RefusedAgent {
         inputs.mesh.close();
         inputs.network.close();
 
+        // The listing arrives in the loop below, which then stops its containers.
         if self.has_run_tasks {
             drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
         }

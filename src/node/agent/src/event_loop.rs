@@ -166,6 +166,7 @@ impl EventLoop {
 
     /// Runs until the core stops or `stop` is cancelled, and then shuts the drivers down.
     pub async fn run(mut self, mut inputs: Inputs, stop: CancellationToken) -> ExitReason {
+        // The members check here whether another agent already uses this node's identity.
         if !self.bootstrapping {
             duplicate::introduce(&self.core, self.identity.node(), self.drivers.net.clone()).await;
         }
@@ -357,6 +358,8 @@ impl EventLoop {
 
         self.core.handle(event, now);
         self.update_observers(now);
+        // This rewrites the key file if autolock has changed. It must precede the effects, which
+        // send the core's replies.
         self.key_file.follow(&self.core, &self.drivers.dir);
         self.drivers
             .watchdog
@@ -391,6 +394,7 @@ impl EventLoop {
     }
 
     fn on_disk(&mut self, event: DiskEvent) {
+        // The first write is durable, so the next start must not repeat the first one.
         if self.bootstrapping && matches!(event, DiskEvent::Done(_)) {
             self.bootstrapping = false;
             if let Err(error) = bootstrap::mark_complete(&self.drivers.dir) {
@@ -458,6 +462,7 @@ impl EventLoop {
         let id = RequestId(self.next_request);
         let span = pending.span.clone();
         self.pending_requests.insert(id, pending);
+        // Here, a command is a request that the leader decides.
         if request.is_command() {
             self.observers.metrics.start_request(id);
         }

@@ -166,6 +166,7 @@ impl ReceiverTask {
             return;
         }
 
+        // The trackers only remember the delivery. The two updates then write it to the incidents.
         self.local_tracker.record_delivery(due.clone());
         self.shared_tracker.record_delivery(due);
         self.update_local(observation, &receiver).await;
@@ -196,6 +197,8 @@ impl ReceiverTask {
     ) -> Result<(), RequestError> {
         let Observation { view, now } = observation;
         let tracker = &mut self.shared_tracker;
+        // This node does not evaluate shared alerts if it cannot become the leader, or has no
+        // quorum.
         let Some(mut alerts) = view.shared.clone() else {
             tracker.reset_timers();
             return Ok(());
@@ -228,6 +231,7 @@ impl ReceiverTask {
     async fn send_heartbeat(&mut self, view: &AlertsView, receiver: &ReceiverView) {
         let all = view.receivers.values().map(destination);
         let interval = destination(receiver).heartbeat_interval(all);
+        // Only the leader sends heartbeats.
         let interval = interval.filter(|_| view.is_leader);
         let elapsed = self
             .last_heartbeat

@@ -182,6 +182,7 @@ impl<E: Engine> Watcher<E> {
                     list_at = Instant::now();
                     Ok(())
                 }
+                // An operation has started a container.
                 () = self.shared.started.notified() => {
                     let earliest = self.last_list_at + debounce.max(MIN_LIST_GAP_AFTER_START);
                     list_at = list_at.min(Instant::now().max(earliest));
@@ -290,6 +291,7 @@ impl<E: Engine> Watcher<E> {
         // The difference is computed here, so that the agent's event loop handles only the changes.
         let needs_full_list = info.is_some() || !self.pending_lists.is_empty();
         let event = if needs_full_list {
+            // The next difference is relative to this list.
             self.last_listing.replace(containers.iter().cloned());
             EngineEvent::Observed(containers)
         } else {

@@ -241,6 +241,8 @@ impl Watcher {
         Ok(())
     }
 
+    /// Inspects a container, and starts an update of its nftables rules. Returns `None` if it no
+    /// longer exists.
     async fn inspect(&self, id: &str) -> Result<Option<Inspection>, OpError> {
         let Some(inspect) = self.engine.inspect(id).await? else {
             return Ok(None);
@@ -325,6 +327,7 @@ fn standalone_id(container: &ContainerSummary) -> Option<&String> {
 
 /// Returns the cluster network that `network` is a part of, if the router connects to it.
 pub(super) fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Option<ObjectId> {
+    // The label of an address block marks the bridges that the router connects to.
     if !network.belongs_to(owner) || !network.labels.contains_key(LABEL_BLOCK) {
         return None;
     }

@@ -68,6 +68,7 @@ enum Devices {
 }
 
 impl Process {
+    /// Compares the process's current devices with the `required` number.
     fn devices(&self, required: usize) -> Devices {
         if count_devices(self.pid).is_none_or(|count| count >= required) {
             Devices::Present
@@ -175,6 +176,7 @@ impl LinkTracker {
     /// Returns the ids of the containers that have a broken link.
     pub fn check(&mut self, listed: &[ContainerSummary]) -> BTreeSet<String> {
         let now = Instant::now();
+        // Between two checks, or if the kernel's tables cannot be read, the last result stays.
         let is_due = self.checked_at.is_none_or(|at| now - at >= CHECK_INTERVAL);
 
         if is_due && let Ok(kernel) = KernelState::read(self.check_devices(listed)) {

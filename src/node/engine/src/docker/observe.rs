@@ -64,6 +64,7 @@ impl DockerEngine {
         &self,
         owner: ContainerOwner,
     ) -> Result<Vec<ObservedContainer>, OpError> {
+        // This is a counter, not a time. It orders this list against the cache's invalidations.
         let requested_at = self.inner.cache.clock();
         let options = ListContainersOptionsBuilder::default()
             .all(true)
@@ -82,6 +83,8 @@ impl DockerEngine {
             reporter.set(ConditionKind::DnsServerOutdated, problems);
         }
 
+        // Drift is a manual change to a container. The result has the ids of the containers that
+        // must be replaced.
         let disconnected = self.repair_drift(owner, &mut listed).await;
         let owned: Vec<ListedContainer> = listed
             .iter()
@@ -174,6 +177,7 @@ impl DockerEngine {
             } else {
                 Ok(result_rx.recv().await)
             };
+            // `Err` is the timeout, and `None` means that all inspections have ended.
             let Ok(Some((id, result))) = result else {
                 break;
             };
@@ -184,6 +188,8 @@ impl DockerEngine {
             }
         }
 
+        // These inspections are late. Use the list entry, with the last known pid and any exit that
+        // an event has already reported.
         for listed in uncached.into_values() {
             let container = self.inner.cache.with_cached_pid(listed.partial);
             observed.push(self.inner.exits.apply_reported_exit(container));

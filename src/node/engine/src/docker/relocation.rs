@@ -87,6 +87,7 @@ impl Relocation {
         }
         entry.name = path.as_os_str().as_bytes().to_vec();
 
+        // `Link` is a hard link. A hard link to a symbolic link is a symbolic link too.
         let is_symlink = match kind {
             EntryType::Link => {
                 let target = self.resolve(&entry.link_target)?;

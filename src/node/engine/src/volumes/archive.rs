@@ -232,6 +232,7 @@ impl ArchiveScanner {
         Ok(Item::Entry(Box::new(entry)))
     }
 
+    /// Sets the distance to the next header: `size` bytes, padded to whole blocks.
     fn expect_content(&mut self, size: u64) -> Result<(), ArchiveError> {
         let padded = size.checked_next_multiple_of(BLOCK_BYTES as u64);
         self.remaining = padded.ok_or(ArchiveError::InvalidHeader)?;
@@ -266,6 +267,7 @@ impl Entry {
             header.set_entry_type(EntryType::Directory);
         }
 
+        // These types have no content, whatever size their header states.
         let size = match header.entry_type() {
             EntryType::Directory
             | EntryType::Link

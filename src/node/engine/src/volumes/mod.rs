@@ -196,11 +196,14 @@ impl Volumes {
 
         for (name, copy) in &ledger.entries.incomplete {
             if let Some(volume) = volumes.iter_mut().find(|volume| volume.name == *name) {
+                // The name may now belong to another volume, so the ledger compares the id of the
+                // copy.
                 let identity = Identity::new(&volume.settings, None);
                 if ledger.entries.is_incomplete(name, Some(&identity)) {
                     volume.copy = Some(CopyState::Incomplete);
                 }
             } else if let Some(settings) = &copy.replaced {
+                // A replacement has removed the volume, and has not created its copy yet.
                 volumes.push(LocalVolume {
                     name: name.clone(),
                     settings: settings.clone(),
@@ -353,6 +356,7 @@ impl Volumes {
         };
 
         for user in &volume.users {
+            // A container without a service belongs to no task of this node.
             if user.is_running || user.service.is_none() {
                 return Err(refused(format!(
                     "container {} mounts volume {name}",

@@ -187,6 +187,7 @@ async fn scan_archive(
             .map_err(|_| stalled())?;
     }
 
+    // Closing `out` ends the archive for the engine. The rest of the input is only checked.
     drop(out);
     while let Some(part) = input.recv().await {
         scanner.scan(&part).map_err(refused)?;

@@ -155,6 +155,7 @@ impl<'a> OperationRun<'a> {
 
     async fn restic(&self) -> Result<Restic, OperationError> {
         let name = Some(self.assigned.repository.clone());
+        // The empty argument is the volume, which only selects a repository if none is named.
         let repository = open_repository(&self.context.agent, name, String::new()).await?;
         Ok(Restic::new(repository.access).await?)
     }
@@ -279,6 +280,8 @@ impl<'a> OperationRun<'a> {
         for name in job.targets.iter().filter_map(Target::volume) {
             let node = Endpoint::of_volume(&snapshot, name)
                 .map_err(|_| OperationError::SourceLost(name.to_owned()))?;
+            // Both calls fail if the data is lost. `find_source` also requires that the volume is
+            // readable, and that only tasks run on it, because a hold stops nothing else.
             if job.method.consistency == Consistency::Stop {
                 find_source(&self.context.coordinator, &node, name).await?;
             } else {
@@ -312,6 +315,8 @@ impl<'a> OperationRun<'a> {
                 content: content_of(target),
                 consistency,
                 cluster: snapshot.cluster.id.to_string(),
+                // Retention applies within one series, which a time identifies. New data starts a
+                // new series, so its backups never displace those of the old data.
                 series: *series.get(target).unwrap_or(started),
                 is_scheduled: operation.is_scheduled,
                 started: *started,

@@ -55,6 +55,7 @@ impl PeerImages for ImageService {
         progress: ReportProgress<'a>,
     ) -> BoxFuture<'a, Result<(), ImageError>> {
         Box::pin(async move {
+            // Only a Docker engine can load an image.
             let engine = self.engine.as_ref().ok_or(ImageError::NoSource)?;
             let fetch = Fetch {
                 service: self,
@@ -105,6 +106,7 @@ impl Fetch<'_> {
         let mut last_error = ImageError::NoSource;
 
         loop {
+            // This is `None` unless the image was pushed to the cluster.
             let pushed = self.service.pushed_version(self.image).await;
             let candidates = self.candidates(pushed.as_ref(), failed.clone()).await;
             let search = self.search(candidates, started).await;
@@ -173,6 +175,7 @@ impl Fetch<'_> {
 
     /// Records which image a tag meant when it was copied.
     fn remember_original(&self, source: &Source) {
+        // A tag alias has a made-up digest that stands for a tag, so its content can change.
         if !ImageRef::parse(self.image).is_tag_alias() {
             return;
         }
@@ -235,6 +238,7 @@ impl Fetch<'_> {
             likely.extend(copies);
 
             let random = RandomState::new();
+            // The closure returns the sort key. `false` sorts first, so the likely nodes lead.
             let mut peers = available_peers(core.query(), |node| {
                 (!likely.contains(&node.id), random.hash_one(node.id))
             });

@@ -223,11 +223,13 @@ impl LogReader {
             let state = self.nodes.entry(node).or_default();
             if is_retry {
                 state.retry_at = None;
+                // Request only the lines that the client has missed.
                 state.resume(&mut request, self.started_ns);
             } else {
                 request.tail = tail;
             }
 
+            // The node is not retried while `open` exists, which is until this stream ends.
             let open = state.mark_open();
             let stream = self.open_node_stream(snapshot.node(node), node, request);
             streams.push(hold_while_open(stream, open));

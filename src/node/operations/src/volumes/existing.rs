@@ -67,6 +67,7 @@ impl<'a> Search<'a> {
         &mut self,
         spec: &ServiceSpec,
     ) -> Result<Vec<(String, NodeId)>, OperationError> {
+        // A plain claim has no template in its name, and its data is in the volume itself.
         let mut claims = spec.plain_claims();
         claims.retain(|claim| claim.binds() || may_read_existing_volume(spec, claim));
         if claims.is_empty() {
@@ -105,6 +106,7 @@ pub async fn bind(
 ) -> Result<(), OperationError> {
     for (name, node) in bindings {
         let request = Request::UpdateVolumes {
+            // Without a version, the write succeeds only if the volume has no binding.
             volumes: vec![(name, None)],
             change: VolumeChange::Bind(node),
         };
@@ -208,6 +210,7 @@ async fn query_node(coordinator: &Coordinator, node: &NodeView, name: &str) -> P
 
     match volume.copy {
         None => Presence::Data,
+        // The engine reports an empty host directory as an unused copy.
         Some(CopyState::Unused) if directory_of(name).is_some() => Presence::EmptyDirectory,
         // A copy that a transfer has left was never in use.
         Some(_) => Presence::Absent,

@@ -117,6 +117,8 @@ impl Holds {
             let snapshot = self.snapshot().await?;
             let view = snapshot.volume(name);
 
+            // The volume has moved, or has gained or lost its binding, since the transfer was
+            // planned.
             if view.map(|view| view.binding.node) != node {
                 return Err(VolumeError::HoldLost(name.to_owned()));
             }
@@ -172,6 +174,7 @@ impl Holds {
         node: NodeId,
         on_waiting: impl Fn(),
     ) -> Result<(), VolumeError> {
+        // A volume without a binding has no hold, so no task is being stopped for it.
         let Some(version) = self.version(name) else {
             return Ok(());
         };
@@ -179,6 +182,7 @@ impl Holds {
         let started = Instant::now();
         loop {
             let snapshot = self.coordinator.agent.snapshot(SnapshotScope::ALL).await?;
+            // `index` is the binding's version. Any other version counts as the end of the hold.
             let view = snapshot.volume(name).filter(|view| view.index == version);
             let view = view.ok_or_else(|| VolumeError::HoldLost(name.to_owned()))?;
 
@@ -207,6 +211,7 @@ impl Holds {
     /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if
     /// a hold has not lasted until now.
     pub async fn bind_all(&self, node: NodeId) -> Result<(), VolumeError> {
+        // `first` only names the volume in an error.
         let Some(first) = self.held.keys().next() else {
             return Ok(());
         };

@@ -71,6 +71,7 @@ impl<'t> Copier<'t> {
             self.copy_in_turn(holds, uploads).await?;
         }
 
+        // Only a move that copies data is checked again.
         if self.transfer.reads_volumes() {
             self.check_plan_again().await?;
         }
@@ -92,6 +93,7 @@ impl<'t> Copier<'t> {
                 Source::Node(source) => self.route_from(source),
                 Source::Parent(_) => continue,
                 Source::Upload => DataRoute::Upload(uploads.next()),
+                // The destination already has the data, so nothing is written.
                 Source::Destination => {
                     // Another transfer may have changed the copy before the hold began.
                     check_copy(self.coordinator, &self.transfer.destination, &copy.name).await?;
@@ -160,6 +162,7 @@ impl<'t> Copier<'t> {
             .volume(name)
             .ok_or_else(|| VolumeError::NotBound(name.clone()))?;
 
+        // The group is the volume and all others that must be on the same node.
         let volumes = group(&snapshot, bound);
         check_node(&snapshot, &volumes, name, destination.node)?;
 
@@ -176,6 +179,8 @@ impl<'t> Copier<'t> {
 
         for copy in copies {
             if let Source::Node(source) = &copy.source {
+                // Fails if the data is lost or unreadable, or if a container that belongs to no
+                // task runs on the volume.
                 find_source(self.coordinator, source, &copy.name).await?;
             }
         }

@@ -52,6 +52,7 @@ impl Transfer {
         name: &str,
         node: NodeId,
     ) -> Result<Self, VolumeError> {
+        // A volume without a binding has no group, and is bound alone.
         let volumes = snapshot
             .volume(name)
             .map(|bound| group(snapshot, bound))
@@ -302,6 +303,7 @@ impl PlannedCopy {
     ) -> Result<Vec<Self>, VolumeError> {
         let mut copies = Vec::new();
         for VolumeView { binding, .. } in volumes {
+            // A directory inside another one on the same node is copied as a part of that one.
             let has_parent = volumes.iter().any(|other| {
                 other.binding.node == binding.node && is_inside(&binding.name, &other.binding.name)
             });
