@@ -177,6 +177,8 @@ impl TaskMachine {
         if self.disconnect_timeout().is_none() || self.has_valid_permit(ctx.now.mono) {
             return false;
         }
+        // The container exited by itself under the permit of an earlier run of the agent, so it
+        // keeps its own result.
         if self.attempt.origin == Origin::ExitedUnderPermit {
             return false;
         }
@@ -196,6 +198,7 @@ impl TaskMachine {
     /// Stops the task because its permit has expired. Skips any remaining deregistration and
     /// draining.
     pub(super) fn fence(&mut self, ctx: &mut TaskContext<'_>) {
+        // The task was already stopping, so it keeps the reason for that stop.
         if matches!(self.step, Step::Deregister { .. } | Step::Drain { .. }) {
             self.step = Step::Stop;
             return;

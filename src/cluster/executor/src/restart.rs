@@ -102,6 +102,7 @@ impl RestartHistory {
     }
 
     fn attempts_exhausted(&self, policy: &RestartPolicy, restarts: u32, now: MonoTime) -> bool {
+        // Zero means no limit.
         if policy.max_attempts == 0 {
             return false;
         }

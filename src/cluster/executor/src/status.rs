@@ -126,6 +126,7 @@ impl TaskMachine {
 
         let container = self.current_container(ctx.containers);
         let listed_pid = container.and_then(|container| container.pid);
+        // `exited_pid` comes from the kernel, which can report an exit before the engine does.
         let is_lost = listed_pid.is_some() && listed_pid == self.attempt.exited_pid;
         self.status.has_lost_process = is_lost && !self.status.has_ended();
     }

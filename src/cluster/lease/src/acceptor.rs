@@ -167,6 +167,7 @@ impl Lease {
     ) {
         let from = term.node;
         let epoch = self.durable.voter_set.id.epoch;
+        // A new epoch begins when an operator forces a new voter set.
         if epoch_number < epoch.number {
             self.reject_stale_voter_set(from);
             return;

@@ -77,6 +77,7 @@ impl Suspicion {
 }
 
 /// Returns Lifeguard's suspicion timeout when `confirmed` of `requested` members have confirmed.
+/// The first confirmation shortens it the most. Without confirmers, it is `min_timeout`.
 fn suspicion_timeout(min_timeout: Duration, confirmed: usize, requested: usize) -> Duration {
     if requested == 0 || confirmed >= requested {
         return min_timeout;

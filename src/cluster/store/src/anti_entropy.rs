@@ -72,6 +72,8 @@ impl Store {
         } else if self.has_few_logs() && !self.is_receiving_delta(now) {
             self.request_delta(from, 0);
         } else {
+            // There are many logs, or a request from this node would restart the delta that is
+            // arriving. The peer compares the buckets and sends the request instead.
             let buckets = self.versions.bucket_hashes(self.versions.bucket_count());
             self.send(from, Message::HashMismatch { buckets });
         }
@@ -208,6 +210,7 @@ impl Store {
     pub fn handle_tombstones_collected(&mut self, positions: &[(LogId, u32)]) {
         for position in positions {
             let record = self.by_log.get(position);
+            // A record without a value is a tombstone.
             if record.is_some_and(|record| record.value.is_none()) {
                 self.collected_by_peers.insert(*position);
             }

@@ -34,6 +34,7 @@ impl Store {
             return false;
         }
 
+        // Even a record that loses advances the clock, so this node's next write is later.
         self.clock = self.clock.max(record.stamp.hlc);
         self.insert_if_newer(record)
     }

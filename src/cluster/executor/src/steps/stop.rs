@@ -37,6 +37,7 @@ impl TaskMachine {
                     return Flow::Wait;
                 }
 
+                // A late start is a start operation that is still in the engine.
                 if self.may_be_running(ctx) || self.may_start_late(ctx) {
                     self.step = Step::Stop;
                 } else {
@@ -46,6 +47,7 @@ impl TaskMachine {
             // The container has been started: the step is `Starting`, `Probe` or `Serve`.
             _ => {
                 self.ops.abandon_pull_or_probe();
+                // `is_injected` is false except in tests that enable a deliberate bug.
                 if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) {
                     self.enter_deregister(ctx);
                 } else {
@@ -123,6 +125,7 @@ impl TaskMachine {
         };
     }
 
+    /// Begins the drain once no node routes to the task. A report after the timeout is ignored.
     pub(crate) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Deregister { .. }) {
             let deregistered_everywhere = true;

@@ -181,6 +181,8 @@ impl Lease {
                     preparing.resend_at = available_at + jitter;
                 }
             }
+            // Neither a higher promise nor another node's grant is in the way, so the scheduled
+            // retry stays.
             Role::Preparing(_) => {}
             Role::Leading(leading) => {
                 if promised > leading.ballot {
