@@ -182,7 +182,7 @@ impl<E: Engine> Watcher<E> {
                     list_at = Instant::now();
                     Ok(())
                 }
-                // An operation has started a container.
+                // A start operation has completed, so a container may now be running.
                 () = self.shared.started.notified() => {
                     let earliest = self.last_list_at + debounce.max(MIN_LIST_GAP_AFTER_START);
                     list_at = list_at.min(Instant::now().max(earliest));

@@ -125,7 +125,7 @@ impl TaskMachine {
         };
     }
 
-    /// Begins the drain once no node routes to the task. A report after the timeout is ignored.
+    /// Begins the drain once no live node routes to the task. A late report is ignored.
     pub(crate) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Deregister { .. }) {
             let deregistered_everywhere = true;
