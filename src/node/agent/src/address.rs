@@ -94,6 +94,8 @@ impl AdvertisedAddress {
             bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
         }
 
+        // A saved address that the machine has lost is still chosen here. `check` below replaces
+        // it.
         let saved = SavedAddress::read(dir)?;
         let chosen = explicit
             .map(|addr| addr.ip())

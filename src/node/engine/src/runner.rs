@@ -212,6 +212,7 @@ async fn dispatch<E: Engine>(
         }
     }
 
+    // All handles are dropped. The running operations still finish.
     while running.join_next().await.is_some() {}
 }
 

@@ -95,6 +95,7 @@ impl DriftTracker {
             };
 
             let mut history = unlisted.remove(id).unwrap_or_default();
+            // Without the label, the listed name counts as the original one.
             history.name = label(summary, LABEL_NAME).unwrap_or(listed_name).to_owned();
 
             if history.track_name(listed_name) {

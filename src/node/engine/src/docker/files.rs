@@ -284,6 +284,7 @@ fn write_resolved_file(
 
 fn write(path: &Path, bytes: &[u8], spec: &FileRef, ids: IdMapping) -> io::Result<()> {
     let mode = spec.mode;
+    // The spec has the ids inside the container, which the engine may map to others on the node.
     let FileOwner { uid, gid } = ids.to_node(FileOwner {
         uid: spec.uid,
         gid: spec.gid,

@@ -128,6 +128,7 @@ impl DockerEngine {
         let reference = ImageRef::parse(image);
 
         let resolved_at = self.inner.pulls.entry(image, auth.as_deref());
+        // A concurrent pull of the same image waits here, and can then reuse the result.
         let mut resolved_at = resolved_at.lock().await;
 
         // If the image was deleted since, creating the container fails and calls `invalidate`.

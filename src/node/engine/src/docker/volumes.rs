@@ -118,6 +118,8 @@ impl DockerEngine {
         Ok(volumes
             .into_iter()
             .filter_map(|volume| {
+                // This is the cluster's name for the volume. An anonymous volume without one is
+                // omitted.
                 let name = self.lasting_name(&volume.name)?;
                 Some(describe(owner, &name, volume, &containers))
             })
@@ -341,6 +343,7 @@ fn describe(
         let user = container_name(container);
 
         // A helper container is not a user. Its name records the state of the copy.
+        // The result is `None` for a user, and `Some(None)` for a reader.
         let helper_state = HELPER_STATES
             .into_iter()
             .find(|state| helper_name(name, *state) == user);

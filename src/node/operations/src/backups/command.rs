@@ -108,6 +108,7 @@ impl TaskCommand {
         };
         command.finish(status).await?;
 
+        // A database client can exit with status 0 after a statement has failed.
         match command.output.errors.failed_statement(&command.masker) {
             Some(line) => Err(CommandError::FailedStatement(line)),
             None => Ok(()),
@@ -235,6 +236,7 @@ impl Output {
             return Err(start_error(message.trim()));
         }
 
+        // Keep as many bytes as a trailer has, and return those before them.
         let data_bytes = self
             .held_back
             .len()
@@ -263,6 +265,7 @@ impl Output {
 
     /// Appends one frame to `held_back` or to `errors`.
     async fn read_frame(&mut self) -> std::io::Result<()> {
+        // A frame's header has the stream's type, three unused bytes, and the data's length.
         let [kind, ..] = self.reader.read_u32().await?.to_be_bytes();
         let length = self.reader.read_u32().await?;
         if length > MAX_FRAME_BYTES {

@@ -168,6 +168,7 @@ impl Instance {
         let loading = TaskCommand::feed(&container, &plan.restore_command, dump, sent);
         loading.await.map_err(LoadError::RestoreCommand)?;
 
+        // No label names the volumes, so check that the data went where it was expected.
         if !plan.is_labelled {
             for path in paths.values() {
                 check_has_most_data(&container, path, &of_image).await?;
@@ -228,6 +229,7 @@ impl Instance {
             return Err(LoadError::NotRunning(reason));
         }
 
+        // The instance is the first run of its job.
         let request = Request::CancelRun {
             id: self.job,
             number: 1,
@@ -260,9 +262,11 @@ fn reason_to_give_up(task: Option<&TaskView>, waited: Duration) -> Option<String
     let Some(view) = task else {
         return (waited >= PLACEMENT_TIMEOUT).then(|| "the leader created no task".to_owned());
     };
+    // The scheduler has found no node, and the task's message has the reason.
     if view.task.node.is_none() {
         return (waited >= PLACEMENT_TIMEOUT).then(|| view.task.message.clone());
     }
+    // The task was shut down before its node reported any status.
     if !view.task.desired.is_live() && view.status.is_none() {
         return Some(view.task.message.clone());
     }

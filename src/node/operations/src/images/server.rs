@@ -241,6 +241,7 @@ async fn store_image(
         return Ok(());
     }
 
+    // The base is a local image with the same first layers, which the sender then omits.
     let base = engine.find_base(image, layers).await;
     let known_layers = base.as_ref().map_or(0, |base| base.known_layers);
     respond(server, Response::Accepted { known_layers }).await?;

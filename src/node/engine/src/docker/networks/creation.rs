@@ -47,6 +47,7 @@ impl DockerEngine {
         }
         drop(changes);
 
+        // Only a network with `overlay` is connected to the router.
         let routed = networks.iter().filter(|network| network.overlay.is_some());
         try_join_all(routed.map(|network| self.connect_router(network))).await?;
         Ok(guard)
@@ -59,6 +60,7 @@ impl DockerEngine {
             return Ok(name.to_owned());
         }
 
+        // While the engine is in a swarm, a new bridge gets a suffix to avoid the swarm's names.
         let suffixed = name_beside_swarm(name);
         if self.network(&suffixed).await?.is_some_and(is_bridge) {
             return Ok(suffixed);

@@ -73,6 +73,7 @@ impl DumpRestore {
         let mut loads: Vec<Load> = Vec::new();
         for part in &parts {
             let is_dump = part.snapshot.labels.consistency == Consistency::Dump;
+            // One dump can fill several volumes, and is loaded only once.
             if !is_dump || loads.iter().any(|load| load.fills(part.source())) {
                 continue;
             }
@@ -166,6 +167,7 @@ impl DumpRestore {
                 .await
                 .map_err(not_loaded)?;
 
+            // The caller removes `instances`, so this one is added even if its load fails.
             let result = self.load(&instance, load, reports).await;
             instances.push(instance);
             loaded.extend(result?);
@@ -173,6 +175,7 @@ impl DumpRestore {
 
         let mut uploads = Vec::new();
         for part in &self.parts {
+            // A volume that no dump has filled comes from its own archive.
             uploads.push(match loaded.remove(part.source()) {
                 Some(archive) => archive,
                 None => super::into_upload(self.restic.download(&part.snapshot)?),
@@ -214,6 +217,7 @@ impl DumpRestore {
 
         tokio::select! {
             result = instance.load(&load.plan, dump, &sent) => result.map_err(not_loaded),
+            // The reporting ends only when the client has gone.
             () = reporting => Err(VolumeError::Cancelled.into()),
         }
     }

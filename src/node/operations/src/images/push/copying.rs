@@ -68,6 +68,7 @@ impl Copying<'_> {
             }
         }
 
+        // An offer that lists no layers makes each node request the whole image.
         destinations.extend(self.copy_to(retries, Vec::new()).await?);
         Ok(destinations)
     }
@@ -123,6 +124,7 @@ impl Copying<'_> {
         mut destinations: Vec<Destination>,
     ) -> Result<Vec<Destination>, ImageError> {
         let limit = engine_timeout(self.size);
+        // Reuse the client's upload if it fits these nodes. Otherwise the engine exports the image.
         let mut archive = match self.upload.archive_for(known_layers) {
             Some(upload) => upload,
             None => self.engine.pack_image(self.engine_id, known_layers)?,

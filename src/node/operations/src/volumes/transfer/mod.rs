@@ -131,6 +131,7 @@ impl Transfer {
             let result = self
                 .run(&coordinator, &mut holds, &mut uploads, &reports)
                 .await;
+            // End the remaining holds, also after a failure, so that the tasks run again.
             holds.resume().await;
 
             // The client may be gone.
@@ -242,6 +243,7 @@ impl Transfer {
 
             match connection.reader.next().await? {
                 Message::Progress(_) => {}
+                // This message is the acknowledgement. Its list is not used.
                 Message::Volumes(_) => return Ok(()),
                 _ => return Err(unexpected_message()),
             }
