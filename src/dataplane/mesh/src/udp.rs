@@ -139,6 +139,8 @@ impl PortProxy {
                 continue;
             };
 
+            // The port's `listen` and `allow` options can refuse a new client. The whole batch is
+            // from that client, so the rest is dropped too.
             let local = self.listener.destination(key);
             if !self
                 .context
@@ -180,6 +182,7 @@ impl PortProxy {
         }
 
         let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+        // This cannot fail, because the queue is open and empty.
         let _ = sender.try_send(first);
         self.flows.insert(key, sender);
 
@@ -193,6 +196,7 @@ impl PortProxy {
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
+                // A change of the port's `listen` or `allow` option excludes this client.
                 () = context.routing.wait_until_denied(port, key.client.ip(), local) => {}
                 () = slot.evicted.cancelled() => {}
                 () = proxy_flow(&listener, key, queue, port, &context, &slot) => {}

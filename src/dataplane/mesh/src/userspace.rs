@@ -175,6 +175,7 @@ impl DataPlane for UserspaceDataPlane {
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {
+        // At the node's connection limit, the tunnel is refused by dropping its streams.
         let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else {
             return;
         };
@@ -206,6 +207,7 @@ impl DataPlane for UserspaceDataPlane {
     }
 
     fn stop_listening(&self) {
+        // This closes all listening sockets permanently. Route tables are still applied.
         self.routing.withdrawal().cancel();
     }
 
@@ -217,6 +219,8 @@ impl DataPlane for UserspaceDataPlane {
         let tasks = self.tasks.clone();
         Box::pin(async move {
             let finished = async {
+                // The tasks end first. A TCP connection that has reached its replica is not among
+                // them, so the loop then waits until those connections are idle.
                 tasks.wait().await;
                 while !routing.is_all_idle() {
                     tokio::time::sleep(DRAIN_POLL_INTERVAL).await;

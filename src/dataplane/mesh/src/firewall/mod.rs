@@ -106,6 +106,7 @@ impl Firewall {
     /// Fails if `iptables` or `nft` fails, so that the rules are unknown.
     pub async fn read_if_managed() -> Result<Option<Self>, ToolError> {
         let mut iptables = run("iptables", &["-w", "5", "-S"], "").await?;
+        // Rules that neither ufw nor firewalld manages do not apply to published ports.
         if !is_ufw(&iptables) && !is_firewalld(&iptables) {
             iptables.clear();
         }
@@ -172,6 +173,8 @@ impl Firewall {
             uplink: None,
         };
 
+        // Start with all clients. A packet must pass every input chain, so each chain removes the
+        // clients that it may refuse.
         let policy_drops = has_drop_policy(&self.iptables);
         let mut admitted = all_sources();
         iptables_table(&self.iptables, packet).remove_refused("INPUT", policy_drops, &mut admitted);
@@ -210,6 +213,7 @@ impl Firewall {
             }
         }
 
+        // A listed number can start or end a range, so the result can change at it or after it.
         let with_next = |number: u16| [number, number.saturating_add(1)];
         numbers.into_iter().flat_map(with_next).collect()
     }

@@ -117,6 +117,8 @@ impl ClientBody {
             }
             Self::Stream { body, watch } => match body.take() {
                 Some(body) => {
+                    // The connection is reused only if this flag is set. Unless the body is empty,
+                    // it is set when the body ends.
                     let all_sent = pooled.all_sent();
                     all_sent.store(body.is_end_stream(), Ordering::Relaxed);
                     RequestBody::Stream {
@@ -126,6 +128,7 @@ impl ClientBody {
                         watch: watch.clone(),
                     }
                 }
+                // An earlier attempt has consumed the body. Such a request is not retried.
                 None => RequestBody::Buffered(None),
             },
         };

@@ -47,6 +47,7 @@ impl ClientActivity {
     /// Returns the time until the next check, or `None` if the connection must be closed. It is
     /// first called after [`HEAD_TIMEOUT`].
     pub(super) fn time_left(&self, end: &ClientEnd) -> Option<Duration> {
+        // The client has sent no complete request head in time.
         if !self.received_request.load(Ordering::Relaxed) {
             return None;
         }

@@ -188,6 +188,8 @@ impl PooledConnection {
 
         match self.sender {
             RequestSender::H1 { sender, end } => {
+                // `detach` unlinks the client from the connection. It returns false if the proxy
+                // has already sent its FIN to the replica.
                 let is_writable = end.detach() && !end.has_failed();
                 if is_reusable && is_writable && !sender.is_closed() {
                     self.pool.insert(self.key, IdleSender::H1 { sender, end });
@@ -195,6 +197,7 @@ impl PooledConnection {
             }
             RequestSender::H2(mut stream) => {
                 if is_reusable {
+                    // A stream that is dropped without this call retires its shared connection.
                     stream.complete();
                 }
             }
@@ -242,6 +245,7 @@ impl Pool {
             return None;
         }
 
+        // Prefer an h2c connection that this client already uses, if it has a free stream.
         let sender = if h2 && let Some(stream) = leases.share(key) {
             RequestSender::H2(stream)
         } else {

@@ -195,6 +195,7 @@ impl ConnectionState {
     }
 
     fn has_only_new_requests(&self, now: Instant) -> bool {
+        // Request ids increase, so the first entry is the oldest request.
         let Some(oldest) = self.requests.values().next() else {
             return false;
         };
@@ -288,6 +289,7 @@ impl ConnectionUsage {
             state.is_h2 = request.version() == Version::HTTP_2;
             let id = state.last_request_id;
 
+            // Waiting requests start first, and the new one must not overtake those that remain.
             self.advance_queue(state);
             if state.queue.is_empty() && state.has_room(pressure) {
                 state.start(id, request_state);
@@ -448,6 +450,7 @@ impl ConnectionUsage {
         findings.is_waiting |= !state.queue.is_empty();
 
         self.charge(&mut state);
+        // If nothing waits, the checks pause until the next `update`.
         state.is_watched = findings.is_waiting;
         findings
     }

@@ -177,6 +177,7 @@ fn write_batches(
         if count > 0 {
             report(count);
         }
+        // This wakes the callers of `flush`, so it must follow the report.
         drop(flushes);
     }
 }

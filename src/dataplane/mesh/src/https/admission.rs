@@ -160,6 +160,7 @@ impl State {
                 continue;
             }
 
+            // A connection without a source, such as a trusted proxy's, counts on its own.
             let mut source_total = amount;
             if let Some(source) = connection.source {
                 let total = totals.entry(source).or_default();

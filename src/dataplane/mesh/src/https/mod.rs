@@ -170,6 +170,8 @@ impl Edge {
 
         // The handshake's state is large, and an established connection should not keep it.
         let open = Box::pin(self.open(entrance, stream, &mut info, &mut admission));
+        // `usage.watch` completes if the connection is evicted: it has stalled, or must make room
+        // for others.
         let result = tokio::select! {
             biased;
             () = usage.watch(routing, port) => return,
@@ -190,6 +192,8 @@ impl Edge {
 
         match opened {
             Opened::Local(stream, client) => {
+                // The connection counts against the edge's limits until it ends, even after a
+                // protocol upgrade.
                 info.hold(admission);
                 let handler = new_handler(client);
                 http::serve(stream, self.context.clone(), info, handler, stop).await;
@@ -204,6 +208,7 @@ impl Edge {
                     () = self.context.stop.cancelled() => {}
                     () = usage.watch(routing, port) => {}
                     () = relay::copy(*client, *server, &usage, &stop) => {}
+                    // Never completes. After `stop`, it requests a close from the full node.
                     () = handle.close_on_stop(&*self.tunnels, &stop) => {}
                 }
             }

@@ -155,6 +155,8 @@ impl EdgeRequest {
         let started = Instant::now();
         let routes = routing.routes();
 
+        // Only a trusted proxy can report another client address, or whether its client has used
+        // TLS. `reported_tls` is `None` without such a report.
         let mut client_ip = sender;
         let mut reported_tls = None;
         if client.is_trusted_proxy {
@@ -178,6 +180,7 @@ impl EdgeRequest {
             reported_tls,
             route: None,
         };
+        // `decide` applies the rules in this file's header, and sets `lookup.route` if one matches.
         let action = lookup.decide(routing).unwrap_or_else(Action::Refuse);
 
         // Record whether requests to this route end in a redirect loop or get through.
@@ -196,6 +199,7 @@ impl EdgeRequest {
             is_secure: lookup.is_secure(),
             is_trusted_proxy: client.is_trusted_proxy,
             started,
+            // This stays if the request is dropped before `record_status`.
             status: CLIENT_CLOSED,
             log,
         }

@@ -129,6 +129,7 @@ impl Rules {
 
         let mut ports = BTreeMap::new();
         for (&port, backends) in &table.ports {
+            // `None` means that the kernel does not forward this port.
             let rule = PortRule::new(table, port, backends, &host.open_ports, &usable_peers);
             if let Some(mut rule) = rule {
                 rule.rotate(config.round_robin_offset);
@@ -188,6 +189,7 @@ impl Rules {
     /// Returns all DNAT targets of published ports and ingress addresses.
     pub fn targets(&self) -> impl Iterator<Item = Target> {
         let published = self.ports.iter().flat_map(|((protocol, _), rule)| {
+            // A standby target counts too, although the rule prefers the others.
             let addrs = rule.targets.iter().chain(rule.standby());
             addrs.map(|addr| (*protocol, *addr))
         });

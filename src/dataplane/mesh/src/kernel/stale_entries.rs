@@ -137,6 +137,7 @@ impl StaleEntryCleaner {
             since.elapsed() < REMOVED_TARGET_MAX_AGE || down_ips.contains(addr.ip())
         });
 
+        // If the dump fails, the removed targets stay for the next scan.
         let Some(dump) = self.dump(netfilter, scan, &targets, &down_ips) else {
             return;
         };
@@ -155,6 +156,7 @@ impl StaleEntryCleaner {
         }
 
         self.removed_targets.retain(|target, since| {
+            // A target without entries needs no further scan, unless it was only just removed.
             targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE
         });
     }
@@ -221,6 +223,8 @@ impl StaleEntryCleaner {
     ) {
         self.private_ports
             .retain(|port| table.access.contains_key(port));
+        // `table.access` has one entry for each private port. `private_ports` is now a subset of
+        // them, so equal sizes mean equal sets.
         let are_all_ports_done = self.private_ports.len() == table.access.len();
         if are_all_ports_done {
             return;
@@ -236,6 +240,7 @@ impl StaleEntryCleaner {
                 netfilter.delete(entry);
             }
         }
+        // Only now are the ports done: a failed dump has returned above.
         self.private_ports = table.access.keys().copied().collect();
     }
 

@@ -88,6 +88,7 @@ impl Listeners {
         // The sockets stay open, so that connections survive if the address returns.
         if self.has_lost_address() {
             for port in table.ports.keys().chain(self.edge_ports.keys()) {
+                // A port with a `listen` option has addresses of its own.
                 if !matches!(desired.get(port), Some(Addresses::Only(_))) {
                     found
                         .reasons
@@ -168,6 +169,7 @@ impl Listeners {
             }
         }
 
+        // `set_unmatched` stores the ports, and returns true if they have changed.
         if self.server.context.routing.set_unmatched(&unmatched) {
             let numbers = unmatched.iter().map(|(_, number)| *number).collect();
             let _ = self.events.send(MeshEvent::PortsUnmatched(numbers)).await;

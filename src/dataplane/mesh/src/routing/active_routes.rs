@@ -99,6 +99,8 @@ impl ActiveRoutes {
 
         let mut problems = Vec::new();
         for active in self.by_host.values().flatten() {
+            // A loop is remembered for a while. Skip it if the operator has fixed it since, by
+            // trusting the proxy or by removing the redirect.
             if let Some(proxy) = active.loops().looping_proxy(now)
                 && !self.settings.is_trusted_proxy(proxy)
                 && active.served.route.http == PlainHttp::Redirect

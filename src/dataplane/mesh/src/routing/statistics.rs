@@ -126,6 +126,7 @@ impl Inner {
             replicas.push(stats.view(backend.task, ReplicaState::Routable));
         }
 
+        // A replica that has left the route table is listed while it has open connections.
         let all_tasks = (frontend, TaskId::from_u128(0))..=(frontend, TaskId::from_u128(u128::MAX));
         for ((_, task), stats) in self.replicas.range(all_tasks) {
             if stats.open > 0 && !backends.contains(*task) {

@@ -113,6 +113,7 @@ impl RawStream {
         }
     }
 
+    /// Fails if a TCP socket has a pending error, such as a reset. A relayed stream always passes.
     pub(super) fn check_error(&self) -> io::Result<()> {
         match &self.socket {
             Some(MeshStream::Tcp(stream)) => stream.take_error()?.map_or(Ok(()), Err),
@@ -123,6 +124,7 @@ impl RawStream {
 
 impl Drop for RawStream {
     fn drop(&mut self) {
+        // Without `last_bytes`, dropping the socket resets the connection.
         let Some(last_bytes) = self.last_bytes.take() else {
             return;
         };

@@ -47,6 +47,8 @@ where
         let mut retries = Retries::new();
         loop {
             let select = |tried: &[TaskId]| select(routing, destination, &mut frontend, tried);
+            // `next_with` may wait for a route table with another replica. `None` means that it has
+            // given up.
             let Some(selection) = retries.attempts.next_with(routing, select).await else {
                 return Err(retries.into_error());
             };
@@ -93,6 +95,8 @@ fn select(
         return Some(selection);
     }
 
+    // A change of a route's target or options replaces its frontend. A published port keeps its
+    // frontend, and returns `None` here.
     *frontend = destination.current_frontend(routing)?;
     routing.select(*frontend, client_ip, tried)
 }
@@ -139,6 +143,7 @@ impl Retries {
                 self.stale_connections += 1;
                 return NextStep::Retry;
             }
+            // Nothing was sent, so any request can go to another replica.
             Failure::Unreachable(_) | Failure::Handshake => {
                 self.exclude_replica(routing, dispatch);
                 NextStep::Retry
@@ -153,6 +158,7 @@ impl Retries {
                     NextStep::GiveUp
                 }
             }
+            // The replica may have acted on the request, which is not replayable.
             Failure::Broken(BreakCause::ReplicaFailedMidRequest, _) => {
                 self.exclude_replica(routing, dispatch);
                 NextStep::GiveUp

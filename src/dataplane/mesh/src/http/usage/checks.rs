@@ -31,6 +31,8 @@ impl ConnectionState {
 
         if let Some(progress) = &mut self.after_fin {
             findings.is_waiting = true;
+            // A client may wait for its response after its FIN, so this times out only under
+            // pressure.
             let delay = progress.observe(now).without_stall();
             if delay.has_timed_out(pressure) {
                 findings.eviction = Some("the client has closed its side, and gets no response");
@@ -93,6 +95,7 @@ impl ConnectionState {
         };
 
         findings.is_waiting = true;
+        // The client did not cause this delay, so it times out only under pressure.
         let delay = read.observe(now).without_stall();
         if delay.is_slow() {
             self.backlog_bytes = self.buffers.unread_bytes;

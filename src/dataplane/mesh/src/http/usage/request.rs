@@ -142,6 +142,7 @@ impl RequestState {
         now: Instant,
         write_delay: Option<Delay>,
     ) -> Option<Delay> {
+        // After an upgrade, the bytes bypass hyper's queue, so only the socket shows a delay.
         if self.is_upgraded {
             return write_delay;
         }
@@ -160,6 +161,8 @@ impl RequestState {
             return;
         }
 
+        // There is no task to abort. Either this is HTTP/1, which cannot reset one request, or an
+        // earlier check has reset the stream, which then has `RESET_GRACE` to end.
         if self.reset_at.is_none_or(|at| now - at >= RESET_GRACE) {
             findings.eviction = Some("a request or response made no progress");
         }
@@ -174,6 +177,8 @@ pub struct RequestUsage {
 }
 
 impl RequestUsage {
+    /// Applies `change`, and keeps the connection's sum of memory correct. Does nothing if the
+    /// request has not started.
     fn update(&self, change: impl FnOnce(&mut RequestState)) {
         self.connection.update(|state| {
             let Some(request) = state.requests.get_mut(&self.id) else {
@@ -271,6 +276,8 @@ impl RequestUsage {
 impl Drop for RequestUsage {
     fn drop(&mut self) {
         self.connection.update(|state| {
+            // The request has either started, or still waits in the queue. Ending without a
+            // response counts as a cancel in both cases.
             if let Some(request) = state.requests.remove(&self.id) {
                 state.request_bytes -= request.held_bytes();
                 if !request.has_response {
