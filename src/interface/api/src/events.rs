@@ -228,6 +228,8 @@ impl EventListener {
     /// Returns the next batch without waiting. It may be empty.
     pub fn take(&mut self) -> EventBatch {
         let buffer = self.events.lock();
+        // Skip the events that were evicted before this listener read them. `from` is then the
+        // position of the next event in the buffer.
         let lost = buffer.first_sequence().saturating_sub(self.next);
         let from = (self.next + lost - buffer.first_sequence()) as usize;
         let events: Vec<_> = buffer
@@ -249,6 +251,7 @@ impl EventListener {
     /// Waits for at least one event and returns the next batch.
     pub async fn next(&mut self) -> EventBatch {
         loop {
+            // Mark the count as seen before reading, so that any later event ends the wait below.
             self.count.borrow_and_update();
             let batch = self.take();
             if !batch.events.is_empty() {

@@ -416,11 +416,13 @@ async fn update(
         let target = progress::WaitTarget {
             id,
             display_name: name,
+            // Wait for the revision that is the latest at the first poll.
             revision: None,
             operation: Operation::Deploy,
             options: WaitOptions::new(args.quiet, None),
             poll_interval: POLL_INTERVAL,
         };
+        // One failed rollout does not end the wait for the others, but an interrupt does.
         if let Err(error) = progress::wait(&target, client, console).await {
             let is_interrupt = error.is_interrupt();
             errors.push(error);

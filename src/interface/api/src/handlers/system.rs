@@ -41,6 +41,7 @@ pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResul
     let headers = response.headers_mut();
 
     if let Some(engine) = engine {
+        // If the engine does not respond, use the headers of its last response.
         let engine_headers = match engine.ping().await {
             Some(current) => current,
             None => engine.description().ping.clone(),
@@ -199,6 +200,7 @@ pub async fn info(api: &Api) -> ApiResult {
     let swarm = render::cluster::swarm(&snapshot, &snapshot.cluster.trust_root);
 
     let cluster = &snapshot.cluster;
+    // One warning for each Swarm setting that is stored, but has no effect.
     let ignored = swarm_settings::warnings(
         &swarm_settings::current(cluster),
         swarm_settings::data_path_port(cluster),

@@ -175,6 +175,7 @@ impl<'a> TaskFilter<'a> {
 
         let no_labels = BTreeMap::new();
         let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
+        // Every task has the runtime `container`, so that filter passes all tasks or none.
         self.filters.matches_labels("label", labels) && self.filters.equals("runtime", "container")
     }
 }
@@ -183,6 +184,7 @@ impl<'a> TaskFilter<'a> {
 fn includes_attempt(filters: &Filters, row: &TaskRow<'_>) -> bool {
     filters.equals("desired-state", row.desired().as_str())
         && filters.has_prefix("id", &row.id.to_string())
+        // The name is built only if a filter needs it.
         && (filters.values("name").is_none() || filters.has_prefix("name", &row.name()))
 }
 

@@ -43,6 +43,7 @@ pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root:
                 .collect(),
         ),
         subnet_size: network.subnet_prefix_len.into(),
+        // 0 means that no port was requested, so the agent's port is reported.
         data_path_port: api::omit_empty(swarm_settings::data_path_port(cluster))
             .unwrap_or(agent_port),
         join_tokens,
@@ -214,6 +215,7 @@ fn network_status(snapshot: &Snapshot) -> NetworkStatus {
 /// Returns whether a task has ended. A task without a status has ended if it should no longer run.
 fn has_ended(view: &TaskView) -> bool {
     match &view.status {
+        // The phases are ordered, and all those after `Running` are final.
         Some(status) => status.phase > TaskPhase::Running,
         None => !view.task.desired.is_live(),
     }

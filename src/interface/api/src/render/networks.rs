@@ -103,6 +103,7 @@ fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<Ipa
         .into_iter()
         .partition(IpamConfig::is_ipv6);
 
+    // Only the first IPv4 entry is used. A request without one gets an entry for the allocation.
     if let Some(allocated) = &view.subnet {
         if ipv4.is_empty() {
             ipv4.push(IpamConfig::default());

@@ -44,6 +44,7 @@ fn manager_status(view: &NodeView) -> Option<ManagerStatus> {
         return None;
     }
 
+    // Alive or suspect: a node that has only missed a probe still counts as reachable.
     let reachability = if view.liveness <= Liveness::Suspect {
         Reachability::Reachable
     } else {

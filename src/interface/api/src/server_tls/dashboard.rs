@@ -131,6 +131,7 @@ impl DashboardTls {
 
         let names = self.names.current();
 
+        // The lock is held while a certificate is issued, so that concurrent connections share it.
         let mut current = self.current.lock().await;
         if let Some(current) = current.as_ref()
             && current.trust_root == trust_root

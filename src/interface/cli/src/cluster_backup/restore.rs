@@ -49,6 +49,7 @@ pub struct RestoreArgs {
 impl RestoreArgs {
     /// Reads the backup in the repository at `url`. It must not be called within a runtime.
     pub fn read_repository(&self, url: &str) -> Result<Backup, CliError> {
+        // clap requires `--restore-password-file` together with `--restore-repo`.
         let password_file = self.restore_password_file.clone().unwrap_or_default();
         let access = repositories::read_access(
             "--restore-",

@@ -241,6 +241,7 @@ impl NodeAdder<'_> {
         console: &mut Console,
     ) -> Result<AddedNode, CliError> {
         let shell = &mut self.shells[index];
+        // From here until the commit, closing the shell undoes the changes on the host.
         shell.is_changing = true;
         if needs_installation {
             console.note(&format!("{}: installing", shell.name));
@@ -275,6 +276,7 @@ impl NodeAdder<'_> {
             wait_until_healthy(shell, self.cluster.as_ref(), Duration::ZERO, console).await?;
 
         if self.cluster.is_none() {
+            // With `--init`, this host has just created the cluster. Later requests go to it.
             self.cluster = client_of(shell);
         }
         let Some(client) = &self.cluster else {
@@ -282,6 +284,8 @@ impl NodeAdder<'_> {
         };
 
         let node = proof::verify_host(shell, &status.node.id, client).await?;
+        // The host has proved that it has the node's key. It must also be the node that this run
+        // has admitted, and not an older member.
         if let Some(token_id) = &self.token_id
             && !is_admitted_by(&node, token_id)
         {

@@ -127,6 +127,7 @@ impl ClusterClient {
         }
 
         let mut configs: Vec<Object> = self.get("/configs").await?;
+        // This config is the migration's own lock, and not an object to move.
         configs.retain(|config| config.name() != LOCK_CONFIG);
 
         Ok(Inventory {
@@ -169,6 +170,7 @@ impl ClusterClient {
 
     /// Returns the service with exactly this name.
     pub async fn service(&self, name: &str) -> Result<Option<Service>, CliError> {
+        // The filter also matches longer names with this prefix.
         let services: Vec<Service> = self.get(&with_filter("/services", "name", name)).await?;
         Ok(services.into_iter().find(|service| service.name() == name))
     }

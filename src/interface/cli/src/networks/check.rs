@@ -143,6 +143,7 @@ fn format_check(check: &NetworkCheck) -> String {
 
 fn summary(check: &NetworkCheck) -> String {
     let total = check.working_pairs + check.blocked_pairs + check.untested_pairs;
+    // `total` counts pairs of nodes, so a cluster of one node has none.
     match (check.healthy, total) {
         (true, 0) => "The cluster network is running on the only node.\n".to_owned(),
         (true, _) => format!(

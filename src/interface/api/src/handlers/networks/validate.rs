@@ -55,6 +55,7 @@ pub(super) async fn validate_cluster_network(
     }
 
     let name = spec.name.as_deref().unwrap_or_default();
+    // The predefined names are reserved, but a removed ingress network may be created again.
     let recreates_ingress = is_ingress && name == INGRESS_NETWORK;
     if PREDEFINED.contains(&name) && !recreates_ingress {
         let reason = format!("operation is not permitted on predefined {name} network");
@@ -185,6 +186,7 @@ fn is_effective_mtu(value: &str) -> Result<bool, ApiError> {
             "Options",
             format!("{MTU}={value}: expected at least {MIN_MTU}"),
         )),
+        // Zero, too large or not a number: the option is ignored with a warning.
         _ => Ok(false),
     }
 }

@@ -24,6 +24,7 @@ impl Plan {
         problems.extend(self.object_problems());
         problems.extend(self.subnet_problems(&self.peer.networks));
         problems.extend(self.restart_problems());
+        // A group is pending until it runs on peer.
         for group in self.pending_groups() {
             problems.extend(group.problems(self));
         }
@@ -35,6 +36,7 @@ impl Plan {
     fn node_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
 
+        // `swarm_only` and `peer_only` are the nodes without a match in the other cluster.
         for node in self.nodes.swarm_only.iter().filter(|node| is_ready(node)) {
             let host = node.hostname();
             let address = &node.status.addr;
@@ -90,6 +92,7 @@ impl Plan {
     fn object_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
 
+        // These are the networks that operators have created in Swarm.
         for network in self.own_networks() {
             let mut on_peer = self
                 .peer

@@ -48,6 +48,7 @@ impl Plan {
             }
         }
         for secret in &self.swarm.secrets {
+            // A secret with a driver or a template is not readable, and is not copied.
             if is_readable(secret) && self.peer_lacks_secret(secret) {
                 names.push(format!("secret {}", secret.name()));
             }
@@ -60,6 +61,7 @@ impl Plan {
     /// Returns the line of a service in the printed plan: when it starts, its ports and its
     /// volumes.
     fn describe(&self, service: &ServicePlan) -> String {
+        // An early service is one that may run in both clusters at once.
         let order = if service.is_early() {
             "before Swarm's tasks stop"
         } else {
@@ -152,6 +154,7 @@ impl Plan {
     fn object_differences(&self) -> Vec<String> {
         let mut lines = Vec::new();
 
+        // These are the networks that operators have created in Swarm.
         for network in self.own_networks() {
             if network.driver != OVERLAY {
                 continue;

@@ -249,6 +249,7 @@ impl ServiceFlags {
             return;
         }
 
+        // A spec without a policy starts from Docker's defaults.
         let policy = task.restart_policy.get_or_insert_with(|| RestartPolicy {
             condition: Some(RestartCondition::Any),
             delay: Some(5 * SECOND),
@@ -340,6 +341,7 @@ struct RolloutFlags<'a> {
 
 impl RolloutFlags<'_> {
     fn apply(&self, config: &mut Option<UpdateConfig>) {
+        // None of these flags was given.
         if *self == RolloutFlags::default() {
             return;
         }

@@ -332,6 +332,8 @@ impl ListEdits {
             return Ok(());
         }
 
+        // The options of a port are stored in a service label. Find the labels of the removed ports
+        // while those are still in the spec.
         let unused_labels = self.labels_of_removed_ports(spec);
 
         let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
@@ -345,6 +347,8 @@ impl ListEdits {
             list.sort_by_cached_key(port_sort_key);
         });
 
+        // Remove before storing, so that a port that is removed and added again has its new
+        // options.
         for label in &unused_labels {
             remove_options(spec, label);
         }
@@ -352,6 +356,7 @@ impl ListEdits {
             port.store_options(spec);
         }
 
+        // The restrictions are the `listen` and `allow` options.
         store_restrictions(all_ports(&self.publish_add), spec)
             .map_err(|error| CliError::usage(format!("--publish-add: {error}")))
     }
