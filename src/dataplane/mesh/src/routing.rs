@@ -251,7 +251,7 @@ impl RoutingState {
     }
 
     /// Registers an open connection to `task`.
-    /// `frontend` is `None` for a tunnel, because the node that the client has contacted counts it.
+    /// `frontend` is `None` for a tunnel, which the node that the client has contacted counts.
     fn track(
         self: &Arc<Self>,
         inner: &mut Inner,

@@ -189,7 +189,7 @@ impl Rules {
     /// Returns all DNAT targets of published ports and ingress addresses.
     pub fn targets(&self) -> impl Iterator<Item = Target> {
         let published = self.ports.iter().flat_map(|((protocol, _), rule)| {
-            // A standby target counts too, although the rule prefers the others.
+            // A standby target gets the connections that a local target has refused.
             let addrs = rule.targets.iter().chain(rule.standby());
             addrs.map(|addr| (*protocol, *addr))
         });

@@ -241,7 +241,7 @@ impl NodeAdder<'_> {
         console: &mut Console,
     ) -> Result<AddedNode, CliError> {
         let shell = &mut self.shells[index];
-        // From here until the commit, closing the shell undoes the changes on the host.
+        // If the shell closes before the commit, this flag makes it report the undo.
         shell.is_changing = true;
         if needs_installation {
             console.note(&format!("{}: installing", shell.name));
