@@ -201,6 +201,7 @@ fn ineffective_fields(spec: &SwarmSpec, data_path_port: u32) -> Vec<&'static str
     let mut copy = spec.clone();
     let mut defaults = defaults(DEFAULT_TASK_HISTORY);
     for (setting, default) in tuning(&mut copy).into_iter().zip(tuning(&mut defaults)) {
+        // Zero means that the client has omitted the setting.
         if *setting.value != 0 && setting.value != default.value {
             fields.push(setting.field);
         }

@@ -166,6 +166,7 @@ impl TlsServer {
         let Some(slot) = self.handshakes.try_acquire(ip) else {
             return;
         };
+        // Only a full node serves relayed connections.
         if self.api.agent.is_worker() {
             return;
         }
@@ -236,6 +237,7 @@ impl TlsServer {
             Err(_) => return self.log_rejection(source, "handshake timed out"),
         };
 
+        // The handshake is over. From here on, the limits for authenticated connections apply.
         drop(slot);
         let Ok(_permit) = self.authenticated.try_acquire() else {
             let reason =

@@ -157,6 +157,7 @@ impl Body for Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
+        // Without `usage`, the body has ended, has moved, or was never admitted.
         let Some(usage) = self.usage.take() else {
             return;
         };

@@ -170,6 +170,7 @@ impl TlsServer {
             received,
             taken,
         } = hello;
+        // rustls has consumed only `taken` bytes. The handshake must read the rest again.
         stream.unread(&received[taken..]);
         drop(received);
 

@@ -236,6 +236,7 @@ impl DataPlane for KernelDataPlane {
 }
 
 impl RuleWriter {
+    /// Replaces the rules. The mutex stays locked meanwhile, so that `uninstall` cannot overlap.
     async fn write(&self, rules: &Rules) -> Result<(), SyncError> {
         let lock = self.lock.lock().await;
         if lock.is_none() {

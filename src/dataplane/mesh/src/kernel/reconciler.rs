@@ -320,6 +320,7 @@ impl Reconciler {
             | MeshEvent::EdgePortsBlocked(_) => {
                 let _ = self.events.send(event).await;
             }
+            // The userspace data plane never sends this.
             MeshEvent::DirectPortsBlocked(_) => {}
         }
     }

@@ -162,6 +162,7 @@ impl SocketSet {
         desired: &BTreeMap<Port, Addresses>,
         server: &Server,
     ) -> BTreeMap<Port, io::Result<Vec<IpAddr>>> {
+        // The daemon must learn of the closed sockets first, because its copies can block a bind.
         self.close_undesired(desired);
         self.update_holder();
 

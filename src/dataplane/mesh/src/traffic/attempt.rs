@@ -134,6 +134,7 @@ impl PendingAttempt {
         self.latency.unwrap_or_else(|| match self.upload_status() {
             UploadStatus::Undelayed => self.started.elapsed(),
             UploadStatus::ResumedAt(resumed) => resumed.elapsed(),
+            // The client still delays its body, or has broken it.
             _ => Duration::ZERO,
         })
     }

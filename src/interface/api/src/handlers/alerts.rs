@@ -27,6 +27,8 @@ pub async fn active(api: &Api) -> ApiResult {
 
     let mut alerts = Vec::new();
     for Alert { key, message } in Alert::among(&snapshot.conditions) {
+        // An *incident* is a receiver's record of an alert. With an unresolved one, the alert is
+        // firing. Without one, it is only active.
         let incident = receivers
             .values()
             .flat_map(|receiver| &receiver.incidents)
@@ -133,6 +135,8 @@ async fn check_quota(
     others.remove(&settings.name);
 
     let new = Destination::new(settings, webhook);
+    // The result is the interval that the quota allows. It differs from the requested one only if
+    // that is too short.
     let interval = new.heartbeat_interval(others.values().map(destination).chain([new]));
     if interval == settings.heartbeat {
         return Ok(());

@@ -86,6 +86,7 @@ fn stream_logs(
         });
     let mut response = Response::new(Body::from_stream(body));
 
+    // A request without a version prefix counts as the newest version.
     let has_multiplexed_type = call
         .version
         .is_none_or(|version| version >= MULTIPLEXED_TYPE_VERSION);

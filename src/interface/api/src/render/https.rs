@@ -175,6 +175,7 @@ fn certificate_problem(status: Option<&CertificateStatus>) -> Option<Problem> {
 }
 
 fn replica_problem(view: &RouteView) -> Option<Problem> {
+    // A route that only redirects needs no replica.
     let target = view.route.proxy()?.target;
     let service = &view.service_name;
 

@@ -55,6 +55,7 @@ pub fn service(
 }
 
 fn job_status(view: &ServiceView) -> JobStatus {
+    // Without a current run, the revision identifies the job's iteration.
     let Some(run) = &view.current_run else {
         return JobStatus {
             job_iteration: job_iteration(view.service.current, None),

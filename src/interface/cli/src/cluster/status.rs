@@ -103,6 +103,7 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         );
         lines.push(("Rejected", text));
     }
+    // These are the changes that this node dropped when it rejoined a recovered cluster.
     for entry in &status.log.discarded {
         let text = format!(
             "{} {} by {} at {}",
@@ -188,6 +189,7 @@ pub(super) fn format_quorum(status: &ClusterStatus) -> String {
              refused"
         )
     } else {
+        // The node still reports a quorum, but fewer than a majority of the voters are alive.
         format!("uncertain: only {alive} of {voters} voters reachable")
     }
 }

@@ -105,6 +105,8 @@ impl ReleaseFile {
         })
     }
 
+    /// Returns true if the file has the host's architecture and keeps its kind of installation. A
+    /// file of unknown architecture passes that check.
     fn suits(&self, platform: &Platform) -> bool {
         let is_package = self.name.ends_with(".deb");
         let is_same_kind = match platform.installation {

@@ -59,6 +59,7 @@ pub async fn renew(
     let mut renewal = Renewal {
         host,
         old_serial: old.map(|old| old.serial).unwrap_or_default(),
+        // `since` is set in a request id that comes from an earlier run of the command.
         is_retry: client
             .unsent_request_id()
             .is_some_and(|id| id.since.is_some()),

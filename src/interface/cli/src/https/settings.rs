@@ -105,6 +105,7 @@ impl EabFile {
 impl SettingsArgs {
     /// Reads the files, and returns the change that the flags describe.
     fn to_request(&self) -> Result<TlsSettingsUpdate, CliError> {
+        // Without the flag, the setting stays. An empty value removes it.
         let acme_ca = match self.acme_ca_file.as_deref() {
             None => None,
             Some("") => Some(String::new()),

@@ -131,6 +131,7 @@ impl Plan {
     }
 
     fn must_read(&self, secret: &Object) -> bool {
+        // A task cannot read the stored value of a secret with a driver or a template.
         if !is_readable(secret) {
             return false;
         }

@@ -98,6 +98,7 @@ impl<'a> ServiceWatcher<'a> {
             Ok(PollOutcome::Converged) => return Some(self.finish(console)),
             Ok(PollOutcome::CanaryContinues) => return Some(Ok(())),
             Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
+            // Poll again. `last_response` stays, which limits the wait for the agent.
             Err(PollError::Api(error)) if self.may_wait_for_restart(&error) => {}
             Err(PollError::Api(error)) => return Some(Err(self.explain_api_error(error))),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
@@ -113,6 +114,7 @@ impl<'a> ServiceWatcher<'a> {
     /// Reads the verdict, and displays either the service's canary release or its tasks.
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
         let poll = ServicePoll::read(&self.target, self.revision, self.client).await?;
+        // The first poll fixes the awaited revision, so that a later update cannot replace it.
         self.revision.get_or_insert(poll.progress.revision);
 
         // The service's tasks belong to the other update.
@@ -151,6 +153,7 @@ impl<'a> ServiceWatcher<'a> {
                 Ok(PollOutcome::CanaryContinues)
             }
             VerdictState::InProgress => Ok(PollOutcome::Continue),
+            // The rollback is the goal of an abort. For any other operation it is a failure.
             VerdictState::RolledBack if self.target.operation == Operation::Abort => {
                 Ok(PollOutcome::Converged)
             }

@@ -146,6 +146,7 @@ fn replicas_cell(service: &Service) -> String {
             cell.push_str(&format!(" ({completed}/{total} completed)"));
         }
         Some(ModeKind::GlobalJob) => {
+            // For a global job, `desired` excludes the tasks that have completed.
             cell.push_str(&format!(" ({completed}/{} completed)", desired + completed))
         }
         _ if has_completed(service) => cell.push_str(" (completed)"),

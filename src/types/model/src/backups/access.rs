@@ -86,6 +86,8 @@ impl RepositoryAccess {
         }
 
         match self.url.split_once(':') {
+            // An absolute path has returned above, so `local:` has a relative one here. An HTTP URL
+            // lacks its backend, such as `rest:`.
             None | Some(("local" | "http" | "https", _)) => Err(AccessError::InvalidUrl),
             Some(("rclone", remote)) if remote.contains('=') => Err(AccessError::RcloneParameters),
             Some(_) => Ok(()),

@@ -190,6 +190,7 @@ impl CanaryReport {
             .map(|share| format!("{share}%"))
             .collect();
 
+        // Three cases follow: no step was analyzed, all were, or only some were.
         if self.analyzed_percents.is_empty() {
             return (NOT_ANALYZED, format!("not analyzed: {}", self.summary));
         }

@@ -42,6 +42,7 @@ impl NetworkSettings {
     /// Returns the ranges in which the allocator searches for a free subnet, in order.
     pub fn search_ranges(&self) -> impl Iterator<Item = Ipv4Net> {
         self.address_pools.iter().flat_map(|&pool| {
+            // Within Swarm's default pool, `PREFERRED_POOL` is searched first.
             let preferred = (pool == SWARM_POOL).then_some(PREFERRED_POOL);
             preferred.into_iter().chain([pool])
         })

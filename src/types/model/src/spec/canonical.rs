@@ -49,6 +49,7 @@ impl CanonicalSpec {
 
     /// Returns the names or ids of the networks that the tasks attach to.
     pub fn network_targets(&mut self) -> Vec<&mut String> {
+        // `Networks` at the top of a spec is the older place of `TaskTemplate.Networks`.
         let pointer = if self.0["TaskTemplate"]["Networks"].is_null() {
             "/Networks"
         } else {

@@ -193,6 +193,7 @@ fn check_satisfiable(text: &str, parsed: &Constraint) -> Result<(), PlacementErr
         NodeAttribute::Ip if parse_network(&value).is_none() => {
             Err(PlacementError::InvalidNetwork { constraint, value })
         }
+        // Only `==` can never match. `!=` with an unknown role matches every node.
         NodeAttribute::Role if parsed.equal && !is_role => {
             Err(PlacementError::UnknownRole { constraint, value })
         }
@@ -226,6 +227,7 @@ pub fn is_in_network(address: IpAddr, network: &str) -> bool {
 
     match (address.to_canonical(), base) {
         (IpAddr::V4(address), IpAddr::V4(base)) => {
+            // A prefix length of 0 overflows the shift. Its mask is 0, which matches any address.
             let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
             (address.to_bits() & mask) == (base.to_bits() & mask)
         }

@@ -67,6 +67,7 @@ pub(super) fn parse_file_refs(
                         file.name
                     )));
                 }
+                // As in Swarm, the spec is stored, and each of its tasks is then rejected.
                 findings.reject_tasks(fault);
             }
 
@@ -245,6 +246,7 @@ pub(super) fn parse_network_refs(
             // Aliases have no effect on these two networks, but `docker stack deploy` sends some.
             HOST_NETWORK => container.host_network = true,
             BRIDGE_NETWORK => bridge = Some(target),
+            // A repeated network is ignored, with its aliases and options.
             _ if container.networks.iter().any(|known| known.target == name) => {}
             _ => container.networks.push(NetworkRef {
                 target: name.to_owned(),

@@ -229,6 +229,7 @@ fn is_known_field(names: &[String]) -> bool {
 }
 
 fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, CustomError>> {
+    // The lookup is never called, because a spec field is parsed with only `join`.
     call_function(name, args, &|_, _| Ok(Vec::new()))
 }
 

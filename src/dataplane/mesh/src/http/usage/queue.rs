@@ -154,6 +154,7 @@ impl ConnectionUsage {
 
             let is_charged = state.queue.grow(id, bytes);
             if !is_charged || self.budget.is_nearly_full() {
+                // This drops the sender of the request's turn, which refuses it.
                 state.queue.cancel(id);
             }
         });

@@ -73,6 +73,7 @@ impl PortRule {
             // `sticky_source` needs rendezvous hashing, which the kernel lacks.
             Some(_) if options.sticky_source => None,
             Some(split) if reaches_all(port, backends) => Some(Self::for_split(split, options)),
+            // The kernel cannot reach some replica, so the listener divides the traffic.
             Some(_) => None,
             None => Self::for_plain_port(port, backends, options, direct_peers),
         }

@@ -164,6 +164,7 @@ async fn restore_files(
     let mut uploads = Vec::new();
     for part in parts {
         let mut upload = restore::into_upload(listing.download(api, &part.snapshot).await?);
+        // Check the start of every archive first, so that a wrong one stops no task.
         transfer.check_upload(&mut upload).await?;
         uploads.push(upload);
     }

@@ -77,6 +77,8 @@ impl EventForwarder {
                     }
                 }
                 Input::Engine(Some(lines)) => {
+                    // The engine reports its local bridges, but clients must see the cluster
+                    // networks that those implement.
                     let text = translate_events(&self.api, &String::from_utf8_lossy(&lines)).await;
                     if !text.is_empty() && !self.send(Bytes::from(text)).await {
                         return;
@@ -100,6 +102,7 @@ impl EventForwarder {
                     phase = Phase::Draining;
                     deadline = Some(Instant::now() + ENGINE_EVENTS_TIMEOUT);
                 }
+                // The first two reach this arm only while draining.
                 Input::Engine(None) | Input::Deadline | Input::Closed => return,
             }
         }

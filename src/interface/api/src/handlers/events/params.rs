@@ -57,6 +57,7 @@ impl EventParams {
 
         let filters = Filters::with_any_keys(query)?;
         let filters_text = query.text("filters").unwrap_or_default().to_owned();
+        // An explicit `since=0` requests all retained events, so it must differ from an absent one.
         let since = query.text("since").map(|_| since);
         Ok(Self {
             filters,

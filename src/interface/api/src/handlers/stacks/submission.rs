@@ -121,6 +121,7 @@ async fn check_objects(api: &Api, manifest: &mut Manifest) -> Result<ReleasePlan
     let existing = networks::list_cluster_networks(api).await?;
     for network in &mut manifest.networks {
         let is_new = existing.iter().all(|view| view.object.name != network.name);
+        // Only a network that the stack would create is checked.
         if let Some(spec) = network.spec.as_mut().filter(|_| is_new) {
             spec.name = Some(network.name.clone());
             let result = networks::check_for_stack(api, spec, &existing).await;

@@ -191,6 +191,8 @@ pub async fn removal_warnings(
     };
 
     let mut messages = Vec::new();
+    // The token that admitted the node may admit it again. Only the workers' standing token needs a
+    // check, because the removal of a full node changes the standing tokens.
     if let Some(id) = admission.and_then(|admission| admission.token) {
         let issued = api.agent.query(|core| core.query().join_tokens()).await?;
         let standing = api

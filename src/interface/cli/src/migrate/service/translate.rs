@@ -127,6 +127,7 @@ impl ServicePlan {
             } else {
                 source.to_owned()
             };
+            // `storage` maps each source to whether any mount writes to it.
             let is_writable = mount.read_only != Some(true);
             *self.storage.entry(key).or_default() |= is_writable;
         }

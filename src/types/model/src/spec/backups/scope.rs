@@ -23,6 +23,8 @@ pub struct DumpedVolume {
 impl ServiceSpec {
     /// Returns the mount of each declared volume of a slot, by the volume's name.
     fn declared_volumes(&self, service: PublicId, slot: Slot) -> BTreeMap<String, &Mount> {
+        // A *claim* is a task's use of a volume. `claims` omits a host directory inside another
+        // one, so such a mount is not a volume of its own.
         let claims = self.volume_claims(self, service, slot);
 
         let mut declared = BTreeMap::new();
@@ -59,6 +61,7 @@ impl ServiceSpec {
                 .find(|(_, mount)| Path::new(&mount.target) == Path::new(path));
             let name = match mounted {
                 Some((name, _)) => name,
+                // No declared volume is at this path, so it must be that of an anonymous one.
                 None => volumes.get(&anonymous_volume(&self.name, path))?,
             };
 
@@ -72,6 +75,8 @@ impl ServiceSpec {
 
     /// Returns true if the service's slots can have bound volumes, now or once a task runs.
     pub fn can_bind_volumes(&self) -> bool {
+        // A volume is *bound* if the cluster records the node that has its data. A plain claim has
+        // a name without a template. `directory_of` is `Some` for a host directory.
         let claims = self.plain_claims();
         let mounts_named_volume = claims
             .iter()
@@ -118,6 +123,7 @@ impl ServiceSpec {
             return BTreeSet::new();
         }
 
+        // Only the paths in the container matter, so a sample id and slot will do.
         let declared = self.declared_volumes(PublicId::from_u128(0), Slot::Replica(1));
         let writable = declared.into_values().filter(|mount| !mount.read_only);
         let paths = BTreeSet::from_iter(writable.map(|mount| mount.target.as_str()));

@@ -59,6 +59,7 @@ pub(super) async fn prepare_networks(
         return Err(ingress_error());
     }
 
+    // A node without a Docker Engine has no bridges to prepare.
     let Some(bridges) = &api.deps.bridges else {
         return Ok(PreparedNetworks::default());
     };
@@ -147,6 +148,7 @@ async fn await_attachment(
         let querying = api
             .agent
             .query(move |core| core.query().standalone_attachment(id));
+        // The leader's allocation has not arrived yet.
         let Some(attachment) = querying.await? else {
             sleep(ALLOCATION_POLL_INTERVAL).await;
             continue;

@@ -119,6 +119,7 @@ impl Schedule {
         let start = Timestamp::from_second(second).ok()?;
         let start = start.to_zoned_datetime(self.zone.clone());
 
+        // `false` excludes `start` itself.
         let next = self.cron.find_next_occurrence(&start, false).ok()?;
         let next = WallTime(u64::try_from(next.timestamp().as_millisecond()).ok()?);
 
