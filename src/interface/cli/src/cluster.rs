@@ -183,6 +183,7 @@ async fn recover(
         .map_err(|error| error.for_single_attempt())?;
     console.print_warnings(&response.warnings);
 
+    // If the quorum was not lost, the agent has changed nothing, and its warning reports that.
     let had_quorum = response
         .warnings
         .coded

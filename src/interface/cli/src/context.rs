@@ -115,6 +115,7 @@ impl DockerSettings {
             .ok()
             .flatten()?;
 
+        // A `tcp://` context counts only with a client certificate, which the agent requires.
         let is_remote = spec.host.starts_with("ssh://") || spec.tls.cert.is_some();
         is_remote.then_some(spec)
     }

@@ -91,6 +91,7 @@ fn iptables_rule(words: &[&str], packet: Packet<'_>) -> Option<Rule> {
         }
 
         let condition = iptables_condition(option, value, packet);
+        // All conditions must hold, so the weakest result counts: `No` < `Maybe` < `Yes`.
         matches = matches.min(condition.negated_if(is_negated));
     }
 

@@ -86,6 +86,7 @@ impl Edge {
     /// Returns true if a full node may have a certificate for `host` that this node lacks.
     fn may_relay(&self, host: &str) -> bool {
         let routing = &self.context.routing;
+        // `relays` lists the full nodes to which this node can pass a connection.
         if routing.certificates().relays.is_empty() {
             return false;
         }

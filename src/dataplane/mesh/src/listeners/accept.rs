@@ -162,6 +162,7 @@ impl Acceptor {
             return None;
         }
 
+        // The process is short of file descriptors.
         if descriptors::check(&stream).is_err() {
             // An eviction frees a descriptor for the next client.
             self.proxy.make_room(Shortage::Connections);

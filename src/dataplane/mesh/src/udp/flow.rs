@@ -181,6 +181,7 @@ impl Flow<'_> {
         upstream: Upstream,
     ) -> io::Result<()> {
         connection.touch();
+        // If an earlier replica failed before it replied, its last datagram is sent again.
         let mut resend = self.last_sent().take();
         let timed_out = udp_framing::wait_until_idle(connection, || self.idle_timeout());
 

@@ -109,6 +109,7 @@ pub async fn schedule_cluster(api: &Api, name: &str, call: &ParsedRequest) -> Ap
     };
 
     let repository = name.to_owned();
+    // An empty schedule removes the policy.
     let policy = (!schedule.is_empty()).then_some(ClusterPolicy { schedule, keep });
     update(
         api,
@@ -164,6 +165,7 @@ pub async fn back_up_volume(api: &Api, volume: &str, call: &ParsedRequest) -> Ap
     let consistency = consistency.map_err(|error| ApiError::invalid_field("consistency", error))?;
 
     let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
+    // Only the check matters here: it fails for a volume that is not bound.
     binding(api, &cluster, volume).await?;
 
     let volume = volume.to_owned();

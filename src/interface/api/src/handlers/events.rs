@@ -75,6 +75,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
                 }
                 // The API version is too old, or this engine rejects a filter.
                 Ok(Ok(response)) if response.status().is_client_error() => return Ok(response),
+                // The stream starts without the engine, and `forwarder` reconnects.
                 _ => EngineStream::disconnected(),
             }
         }

@@ -180,6 +180,7 @@ fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
     let (out, lines) = mpsc::channel(1);
 
     let running = run_push(service(api)?.clone(), name, source, out);
+    // The new task keeps the request's actor, for the audit log, and its tracing span.
     let running = ACTOR.scope(current_actor(), running).in_current_span();
     task::spawn(api.stop.clone().run_until_cancelled_owned(running));
 

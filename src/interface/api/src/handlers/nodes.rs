@@ -58,6 +58,7 @@ fn matches(filters: &Filters, node: &NodeView) -> bool {
         && filters.has_prefix("name", hostname)
         && filters.matches_labels("label", engine_labels)
         && filters.matches_labels("node.label", &node.spec.labels)
+        // Every listed node is accepted, so `membership=pending` matches none.
         && filters.equals("membership", "accepted")
 }
 

@@ -133,6 +133,7 @@ impl NodeMap {
                 continue;
             };
 
+            // The match must also be unique in the other direction.
             let swarm_matches = self.swarm_only.iter().filter(|other| matches(other, peer));
             if swarm_matches.count() != 1 {
                 continue;

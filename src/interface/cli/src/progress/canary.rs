@@ -78,6 +78,7 @@ impl CanaryProgress {
             return;
         }
 
+        // The release has ended or waits for an operator, so these may be the last counts shown.
         let is_final = !canary::is_active(status) || canary::is_waiting(status);
         let was_shown_recently = self
             .counts_shown_at

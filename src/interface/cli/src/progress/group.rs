@@ -55,6 +55,7 @@ impl<'a> ServiceGroup<'a> {
         if known.is_some_and(|service| service.watcher.target.operation == operation) {
             return;
         }
+        // The service is followed for another operation. Its watcher is replaced below.
         if known.is_some() {
             self.queue.retain(|other| *other != name);
         }

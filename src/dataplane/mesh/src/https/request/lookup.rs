@@ -36,10 +36,12 @@ pub(super) struct Lookup<'a, B> {
 }
 
 impl<'a, B: Body> Lookup<'a, B> {
+    /// Returns true if the connection to this node has TLS.
     fn has_tls(&self) -> bool {
         self.client.certificate_hosts.is_some()
     }
 
+    /// Returns true if the client has used TLS. A trusted proxy's report overrides `has_tls`.
     pub(super) fn is_secure(&self) -> bool {
         self.reported_tls.unwrap_or(self.has_tls())
     }
@@ -60,7 +62,7 @@ impl<'a, B: Body> Lookup<'a, B> {
         }
     }
 
-    /// Applies the rules in the module's documentation.
+    /// Applies the numbered rules in the header of `https/request.rs`.
     pub(super) fn decide(&mut self, routing: &RoutingState) -> Result<Action, Refusal> {
         let request = self.request;
         let routes = self.routes;
@@ -107,6 +109,7 @@ impl<'a, B: Body> Lookup<'a, B> {
 
     /// Redirects to the same URL with HTTPS, unless the client has already requested that URL.
     fn redirect_to_https(&self) -> Result<Action, Refusal> {
+        // Even an untrusted proxy's header counts here, because it can only cause a refusal.
         if forwarded::reports_tls(self.request.headers()) == Some(true) {
             return Err(Refusal::RedirectLoop);
         }
@@ -122,6 +125,7 @@ impl<'a, B: Body> Lookup<'a, B> {
             ("http", 80)
         };
 
+        // The request's port stays, unless the scheme changes.
         let port = if !needs_tls {
             self.port.unwrap_or(default_port)
         } else if self.reported_tls.is_some() {

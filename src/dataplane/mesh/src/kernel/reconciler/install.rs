@@ -68,6 +68,7 @@ impl Reconciler {
         self.delete_private_entries();
         self.delete_swarm_flows().await;
 
+        // Queue this table version for `Applied`, which a later poll of conntrack sends.
         let newest_pending = self.tracker.newest_pending();
         if newest_pending.is_none_or(|newest| *newest < self.version) {
             self.tracker.add_version(self.version, Instant::now());
@@ -256,6 +257,8 @@ impl Reconciler {
     pub(super) async fn check_rules(&mut self, tick: u32) {
         let generation = self.netfilter.generation();
         let ruleset_changed = generation.is_none() || generation != self.generation;
+        // Adopted rules are replaced when their time is over. This agent's own are rewritten after
+        // a failed write, or after any change to nftables by another program.
         let must_rewrite = match &self.adopted {
             Some(adopted) => adopted.until <= Instant::now(),
             None => self.needs_rewrite || (ruleset_changed && !self.installed.is_empty()),

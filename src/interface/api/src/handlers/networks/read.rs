@@ -160,6 +160,7 @@ async fn local_bridge(api: &Api, view: &NetworkView) -> Option<Network> {
     };
     let bridge: Network = engine.get_json(&format!("/networks/{name}")).await.ok()?;
 
+    // The engine may have an unrelated network with the same name.
     let is_own = bridge.labels.get(LABEL_NETWORK) == Some(&view.object.id.to_string());
     is_own.then_some(bridge)
 }

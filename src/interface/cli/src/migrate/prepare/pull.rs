@@ -75,6 +75,7 @@ async fn start_pulls<'a>(
     group: &'a Group,
     console: &mut Console,
 ) -> Result<Vec<Pull<'a>>, CliError> {
+    // A service that had no running task in Swarm is skipped.
     let late_services = group
         .unmoved()
         .filter(|service| service.is_late() && service.journal.running > 0);

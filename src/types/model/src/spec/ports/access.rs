@@ -321,6 +321,7 @@ pub(crate) fn check_private_ports(
             continue;
         }
 
+        // The port is in host mode, where the engine and not the mesh enforces `listen`.
         let addresses = access.host_addresses().map_err(refuse)?;
         if spec.task.container.host_network {
             return Err(refuse(PortAccessError::HostNetwork));

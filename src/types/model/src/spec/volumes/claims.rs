@@ -213,6 +213,7 @@ impl ServiceSpec {
             return Some(text.to_owned());
         }
 
+        // The node and the task are unknown here, so their fields are placeholders.
         let context = TemplateContext {
             service_id,
             service_name: self.name.clone(),
