@@ -4,6 +4,13 @@
 //! *rotate* a secret or config is to create a new one and to switch all services to it in the same
 //! write.
 //!
+//! Each `define_` function returns the `Definition` of a command, with these options:
+//!
+//! - `queueable`: the command may wait in a queue while there is no quorum. Its *subject* is the
+//!   name and the records that it changes.
+//! - `pinned_to`: it fails if one of these objects is replaced before the leader decides it.
+//! - `confidential`: its stored reply is encrypted, because it may quote a service's environment.
+//!
 //! # Invariants
 //!
 //! - An object's content is sealed before it is stored. An update changes only the labels.
@@ -122,6 +129,7 @@ fn new_object(
         return Err(RequestError::already_exists(kind, &meta.name));
     }
 
+    // A network has no content to seal. Only tests inject the bug.
     let is_plain = data.is_empty() || is_injected(Bug::StoresPlaintextSecret);
     let data = if is_plain {
         data
@@ -152,6 +160,7 @@ pub fn define_update(
         let store = &context.cluster.store;
         update(kind, id, version, spec_json.to_owned(), store, context.now)
     })
+    // A `version` detects a replacement too, so only an update without one needs the pin.
     .pinned_to(PinTarget::Object(kind, id).unless_versioned(version))
     .queueable(move |cluster| Ok(existing_subject(kind, id, &cluster.store)))
 }

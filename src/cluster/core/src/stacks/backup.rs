@@ -127,6 +127,7 @@ fn interrupt(
     }
 
     let mut steps = release.steps.iter();
+    // A lasting change is a creation or an update that was not rolled back.
     let has_changes = steps.any(|step| step.state.is_lasting_change());
     let outcome = match release.phase {
         _ if has_changes => Outcome::Failed,

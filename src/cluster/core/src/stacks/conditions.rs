@@ -122,6 +122,7 @@ fn remains(step: &Step, release: &Release, cluster: &ClusterState) -> bool {
         return true;
     }
 
-    // An update of single fields keeps the stamp. A rollback and `docker stack deploy` do not.
+    // The stamp is a label with the time of the release. An update of single fields keeps it. A
+    // rollback and `docker stack deploy` do not.
     spec.labels.get(DEPLOY_STAMP_LABEL) == Some(&release.submitted.rfc3339())
 }

@@ -50,6 +50,7 @@ pub fn steps(transitions: &[Transition<'_>], pruned: &[&ServiceSpec]) -> Vec<Ste
     for index in order {
         let transition = &transitions[index];
         let related = &relations[index];
+        // Converts indices of `transitions` to positions of steps, and omits the later steps.
         let earlier = |others: &BTreeSet<usize>| {
             Vec::from_iter(others.iter().filter_map(|it| positions.get(it).copied()))
         };
@@ -70,6 +71,7 @@ pub fn steps(transitions: &[Transition<'_>], pruned: &[&ServiceSpec]) -> Vec<Ste
     steps
 }
 
+/// Returns the relations of each service, in the order of `transitions`.
 fn relate(transitions: &[Transition<'_>]) -> Vec<Relations> {
     let released = Released::new(transitions);
     let mut relations = Vec::from_iter(transitions.iter().map(|_| Relations::default()));
@@ -176,7 +178,8 @@ impl<'a> Redirects<'a> {
     }
 }
 
-/// Sorts the services topologically, and otherwise keeps their order.
+/// Sorts the services topologically, and otherwise keeps their order. Dependencies and predecessors
+/// are *required* to come first. Takers are only *preferred* to.
 fn sort(transitions: &[Transition<'_>], relations: &[Relations]) -> Vec<usize> {
     let required = transitions
         .iter()
@@ -232,6 +235,7 @@ impl Waits {
         }
     }
 
+    /// Records that a service has its place, and frees those that waited only for it.
     fn place(&mut self, index: usize) {
         self.counts[index] = None;
         self.free.remove(&index);

@@ -97,6 +97,7 @@ fn try_release(
     let mut started = release.clone();
     started.phase = Phase::Running;
 
+    // An undo has no manifest, and already has its steps.
     if draft.manifest.services.is_empty() && !release.steps.is_empty() {
         order_revisions(&mut started, cluster);
     } else if let Err(refusal) = order_manifest(&mut started, draft, plan, cluster) {
@@ -106,6 +107,7 @@ fn try_release(
         return started;
     }
 
+    // The trial runs on a copy, which ends with the notes and the size of the final record.
     let mut finished = started.clone();
     let mut writer = Writer::new(Trial::new(cluster), &mut finished, draft, now);
     let refusals = write_everything(&mut writer);
@@ -190,6 +192,7 @@ fn order_manifest(
     }
     if !prunes {
         plan.needs_prune = checks::check_kept_services(&transitions, &obsolete).err();
+        // The empty part stands for the whole stack.
         plan.warn("", checks::kept_service_warnings(&transitions, &obsolete));
     }
 
@@ -285,6 +288,7 @@ fn obsolete_services<'a>(
         .collect()
 }
 
+/// Returns the images that the specs name by a digest.
 fn pinned_images(specs: &[ServiceSpec]) -> BTreeSet<String> {
     specs
         .iter()

@@ -126,6 +126,7 @@ impl Query<'_> {
         let revision = step.state.revision();
         let has_converged = |deployed: Deployed<'_>| {
             let progress = self.cluster.store.progress(deployed.service.id);
+            // `is_about` drops a verdict from before the service's latest change.
             let latest = progress.filter(|progress| progress.is_about(deployed.service));
             latest.is_some_and(|progress| progress.rollout == RolloutVerdict::Converged)
         };

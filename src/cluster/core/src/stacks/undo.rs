@@ -70,6 +70,8 @@ pub fn undo(
     }
 
     if let Some(undone) = undone {
+        // An undo has no manifest. It refers to the Compose files that the stack had before the
+        // undone release: `files_of` is the number of the release that stores them.
         if let Some(earlier) = history.in_force_before(undone.number) {
             accepted.release.files_of = earlier.files_of;
             accepted.release.provenance = earlier.provenance.clone();
@@ -98,6 +100,7 @@ fn last_change<'a>(
 
     // Repeating a rollback completes it, and does not go further back.
     let release = match latest.cause {
+        // `number` is `None` if that rollback has undone a deploy that was no release.
         Cause::Undo(number) => cluster.store.release(&latest.stack, number?)?,
         _ => latest,
     };
@@ -105,19 +108,28 @@ fn last_change<'a>(
     // Docker's CLI removes the stamps of all services that it deploys.
     let has_stamp = |deployed: &Deployed<'_>| deploy_stamp(deployed.spec).is_some();
     let is_deployed_by_docker = !services.iter().any(has_stamp);
+    // True if the services should still have the stamp of `release`. Its own rollback may have
+    // restored specs without one.
     let is_at_stamp = release.has_changed_services() && !release.has_reverted_services();
+
+    // The stamps are gone, so Docker's CLI has deployed later, and that deploy is the last change
+    // unless `release` still runs. The causes differ if `latest` is an undo of `release`, which may
+    // itself have removed the stamps.
     if is_deployed_by_docker && is_at_stamp && latest.cause == release.cause {
         return release.is_running().then_some(release);
     }
     Some(release)
 }
 
+/// Returns a target for each service that `release` has created or updated, and that still exists.
 fn targets_of_release(release: &Release, cluster: &ClusterState) -> Vec<(String, Target)> {
     let mut targets = Vec::new();
 
     for step in &release.steps {
         let before = match step.state {
             StepState::Updated { before, .. } => before,
+            // A reverted service stays a target. Its step changes nothing if it still has that
+            // spec.
             StepState::NotReverted { before, .. } | StepState::Reverted(before) => Some(before),
             StepState::Created(_) => None,
             _ => continue,
@@ -126,6 +138,7 @@ fn targets_of_release(release: &Release, cluster: &ClusterState) -> Vec<(String,
             continue;
         };
 
+        // A predecessor is a removed service that had the same name, and thus the same id.
         let kept = before.filter(|revision| {
             cluster.store.revision(service.id, *revision).is_some()
                 && !service.is_revision_of_predecessor(*revision)
@@ -136,9 +149,13 @@ fn targets_of_release(release: &Release, cluster: &ClusterState) -> Vec<(String,
     targets
 }
 
+/// Returns the targets for a deploy that was no release. If no service has a stamp, `latest` is
+/// `None`, and all services match it.
 fn targets_by_stamp(services: &[Deployed<'_>], cluster: &ClusterState) -> Vec<(String, Target)> {
     // The stamp of the spec from which a service was last rolled back.
     let abandoned_stamp = |Deployed { service, .. }: &Deployed<'_>| {
+        // An automatic rollback records that revision in `rejection`. After a manual one, it is the
+        // revision before the last write.
         let rejected = service.rejection.as_ref().map(|it| it.revision);
         let revision = rejected.or(service.before_last_write.filter(|_| service.rolled_back))?;
         deploy_stamp(cluster.specs.get(revision)?)

@@ -169,6 +169,7 @@ fn failed_attempts(status: &TaskStatus) -> impl Iterator<Item = (u32, &str)> {
     let past = past.map(|past| (past.attempt, past.phase, past.error.as_str()));
 
     past.chain([(status.attempt, status.phase, status.error.as_str())])
+        // Phases are ordered. `Failed` and all later ones are unsuccessful ends.
         .filter(|(_, phase, _)| *phase >= TaskPhase::Failed)
         .map(|(attempt, _, error)| (attempt, error))
 }

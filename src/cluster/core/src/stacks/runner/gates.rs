@@ -140,6 +140,7 @@ impl Gates {
         gate
     }
 
+    /// Returns whether the pre-start hooks that the step at `position` waits for have passed.
     fn check_hooks(&mut self, position: usize, release: &Release, watches: &[Watch]) -> Gate {
         let awaited = if self.before_hooks.contains(&position) {
             let dependencies = self.dependencies[position].keys().copied();
@@ -153,6 +154,7 @@ impl Gates {
             let name = &release.steps[other].name;
             let watch = &watches[other];
 
+            // The service with the hook is not written yet.
             let Some(latest) = &watch.latest else {
                 gate = Gate::Closed(String::new());
                 continue;
@@ -207,6 +209,8 @@ impl Gates {
         conditions
     }
 
+    /// Returns whether the step `other` meets `dependency`, which the step at `position` waits for.
+    /// The gate also opens if an optional dependency will never be met.
     fn check_dependency(
         &mut self,
         position: usize,
@@ -216,7 +220,8 @@ impl Gates {
         watches: &[Watch],
         now: MonoTime,
     ) -> Gate {
-        // The dependency is not written yet, or a rollback has left it out.
+        // The dependency is not written yet, or a rollback has left it out. In the first case,
+        // `check` has already closed the gate.
         let watch = &watches[other];
         let Some(latest) = &watch.latest else {
             return Gate::Open;
@@ -327,7 +332,8 @@ fn hopeless(
         return Some(format!("a task failed {failures} times: {error}"));
     }
 
-    // An optional dependency may need something that its dependent has yet to release.
+    // The remaining rules are for an optional dependency. It may need something that its dependent
+    // has yet to give up, such as a port.
     if dependency.required {
         return None;
     }

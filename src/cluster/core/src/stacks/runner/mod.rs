@@ -4,6 +4,8 @@
 //! all services have converged or failed, and prunes last, so that a failed release removes nothing
 //! that it need not. After a failure, it rolls back its updates, and waits for those services.
 //!
+//! A *round* is one call of `Runner::advance`. Its changes form one *entry* of the command log.
+//!
 //! A new leader starts with a new runner. It counts the crashes of tasks from zero, and continues
 //! the timeout from the release's last write.
 
@@ -146,6 +148,7 @@ impl Runner {
         let step = &writer.release.steps[position];
         let watch = &mut self.watches[position];
 
+        // During a rollback, the release waits only for the services that it has reverted.
         let is_awaited =
             self.phase == Phase::Running || matches!(step.state, StepState::Reverted(_));
         let revision = step.state.revision().filter(|_| is_awaited);
@@ -282,6 +285,7 @@ impl Runner {
     /// Fails after the timeout. A release that keeps a newer one waiting also fails as soon as a
     /// service is stuck, because the newer one is probably the fix.
     fn give_up_if_late(&self, release: &mut Release, round: Round<'_>) -> Decision {
+        // A release without a timeout gets one as soon as a newer release waits for it.
         let fallback = round.successor.map(|_| DEFAULT_RELEASE_TIMEOUT);
         let timeout = release.options.timeout.or(fallback);
         let is_late = timeout.is_some_and(|timeout| self.waited >= timeout);
@@ -291,6 +295,7 @@ impl Runner {
             latest.standing == Standing::InProgress && watch.crashes.is_stuck(now)
         };
         let mut unconverged = self.unconverged();
+        // The number of the waiting release, if this one gives up in its favour.
         let yields_to = round
             .successor
             .filter(|_| unconverged.any(|(_, watch, latest)| is_stuck(watch, latest)));
@@ -330,6 +335,7 @@ impl Runner {
             let step = &writer.release.steps[position];
             if let StepState::Updated {
                 revision,
+                // Without `before`, the service has never run, so there is nothing to return to.
                 before: Some(before),
             } = step.state
             {
@@ -358,6 +364,7 @@ impl Runner {
             return Decision::Continue;
         }
 
+        // Without the verdict, the CLI prints this message instead of its own description.
         for failure in &mut release.failures[known_failures..] {
             failure.message.insert_str(0, "the rollback failed too: ");
             failure.verdict = None;

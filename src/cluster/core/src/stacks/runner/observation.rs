@@ -48,7 +48,8 @@ pub enum Hook {
     /// It has succeeded, or the revision needs none.
     Passed,
     Running,
-    /// It has failed, or its outcome is unknown. Its step has this run and this task, if any.
+    /// It has failed, or its outcome is unknown. The value has the run number and the task of the
+    /// hook's step that has not succeeded, if they are known.
     Failed(Option<(u64, Option<TaskId>)>),
 }
 
@@ -87,7 +88,8 @@ impl Observer<'_> {
             return observation;
         };
 
-        // The revision is what an automatic rollback has restored, so that failure was another's.
+        // True if the release has selected the revision that an automatic rollback had restored.
+        // The failed update was then another command's, and its hook and verdict do not count.
         let is_restored = service.rejection.is_some() && service.current == revision;
         if !is_restored && !self.still_requests(service, revision) {
             return observation;
@@ -106,6 +108,7 @@ impl Observer<'_> {
             return observation;
         };
 
+        // `rollout` judges the latest change, and `tasks` only the tasks that should run now.
         let verdict = if is_restored {
             &progress.tasks
         } else {
@@ -126,6 +129,7 @@ impl Observer<'_> {
 
     /// Returns true if the service's latest change is `revision`, or keeps what that one does.
     fn still_requests(&self, service: &Service, revision: RevisionId) -> bool {
+        // The service was removed, and then created again with the same name.
         if service.is_revision_of_predecessor(revision) {
             return false;
         }
@@ -145,6 +149,7 @@ impl Observer<'_> {
 
         match verdict {
             RolloutVerdict::Converged => {
+                // A node has yet to apply the service's latest access restriction.
                 if is_applying_restriction(service, self.restrictions, cluster, self.now) {
                     Standing::InProgress
                 } else {

@@ -92,6 +92,7 @@ fn repeats_work(
     let specs = &cluster.specs;
     let stored = revision.and_then(|revision| specs.get(revision));
     let current = specs.get(service.current);
+    // With the same task template, no task is replaced, so none runs again.
     if stored.is_some_and(|stored| current.is_some_and(|current| current.task == stored.task)) {
         return false;
     }
@@ -120,6 +121,7 @@ fn has_run_on_volume(service: &Service, cluster: &ClusterState) -> bool {
         return false;
     }
 
+    // `is_about` drops a verdict from before the service's latest change.
     let progress = store.progress(service.id).filter(|it| it.is_about(service));
     match progress.map(|progress| &progress.rollout) {
         Some(RolloutVerdict::Converged) => true,

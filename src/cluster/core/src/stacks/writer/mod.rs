@@ -22,7 +22,8 @@ use peer_model::stacks::{Change, Release, Verb};
 use peer_model::time::Now;
 use versions::Lookups;
 
-/// An entry gets no further write once it has this size, or [`MAX_ENTRY_WRITES`].
+/// An entry of the command log gets no further write once it has this size, or
+/// [`MAX_ENTRY_WRITES`].
 const FULL_ENTRY_BYTES: usize = 192 * 1024;
 /// It bounds the time for which one entry occupies the leader.
 const MAX_ENTRY_WRITES: usize = 64;
@@ -91,7 +92,8 @@ impl<'a> Writer<'a> {
             .get_or_insert_with(|| Lookups::new(self.release, self.draft, self.trial.cluster))
     }
 
-    /// Applies a valid write, whose warnings concern `part` of the files.
+    /// Applies a valid write, whose warnings concern `part` of the files. `part` is a path such as
+    /// `services.web`, or empty.
     fn apply(
         &mut self,
         mut write: ValidatedWrite,

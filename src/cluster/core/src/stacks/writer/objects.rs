@@ -1,4 +1,6 @@
 //! The writes of a release's networks, secrets and configs. They precede those of its services.
+//!
+//! New content of a secret or config is a new *version*, such as `key.v2`. See `versions.rs`.
 
 use super::Writer;
 use super::versions::{ObjectName, Version};
@@ -136,10 +138,12 @@ impl Writer<'_> {
         let name = (kind, object.name.clone());
         let versions = self.lookups().versions_of(&name);
 
+        // An object without a spec is external: the release only uses it.
         let Some(spec) = &object.spec else {
             let newest = versions.last().ok_or_else(|| missing_external(object))?;
             return Ok(newest.name.clone());
         };
+        // A manifest that is derived from an earlier release already names the version.
         if !object.version.is_empty() {
             return Ok(object.version.clone());
         }
@@ -163,7 +167,7 @@ impl Writer<'_> {
         let kind = ObjectKind::from(object.kind);
         let newest = versions.last()?;
 
-        // The file has not changed.
+        // The file has not changed, and its version or a later rotation still exists.
         if let Some(version) = earlier.and_then(|earlier| earlier.get(&object.digest))
             && self.lookups().follow_rotations(kind, version).is_some()
         {
@@ -220,6 +224,7 @@ impl Writer<'_> {
             return Ok(());
         };
         let mut labels = spec.labels.clone().unwrap_or_default();
+        // These labels do not come from the file, and must survive its changes.
         for key in [VERSION_OF_LABEL, ROTATED_LABEL] {
             labels.extend(
                 stored
@@ -298,6 +303,7 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Adds a change to the plan. `reason` is empty if the action needs no explanation.
     fn describe(&mut self, action: ChangeAction, kind: ObjectKind, name: &str, reason: &str) {
         self.plan.changes.push(PlannedChange {
             action,

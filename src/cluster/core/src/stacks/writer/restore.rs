@@ -21,7 +21,8 @@ pub enum Restoration {
         revision: RevisionId,
         from: RevisionId,
     },
-    /// The service was left as it is.
+    /// The service was left as it is, because the earlier spec could do damage, such as repeating a
+    /// migration.
     Harmful(Harm),
 }
 
@@ -35,7 +36,8 @@ impl Writer<'_> {
             reason: reason.to_owned(),
         };
 
-        // After a rollback, the next release would run that hook again without a decision.
+        // The update's pre-start hook may or may not have done its work. After a rollback, the next
+        // release would run it again without an operator's decision.
         if self.is_hook_outcome_unknown(&name) {
             let reason = "the outcome of its pre-start hook is unknown";
             self.release.steps[position].state = remains(reason);
@@ -65,7 +67,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Returns a service to the spec of one of its revisions, but keeps the rotations since then.
+    /// Returns a service to the spec of one of its revisions, but keeps the *rotations* since then:
+    /// the versions that an operator has created with `peer secret update` or `peer config update`.
     pub(super) fn restore_revision(
         &mut self,
         name: &str,
@@ -74,7 +77,8 @@ impl Writer<'_> {
         let old = self.record_of(name)?;
         let mut spec = api_spec(&open_revision(old.id, revision, self.cluster())?)?;
 
-        // The revision has full names, to which the versions of this release do not apply.
+        // `selected` maps a manifest's name, such as `key`, to this release's version, such as
+        // `key.v3`. In a revision, `key` means the first version, so the map must not apply.
         let selected = std::mem::take(&mut self.lookups().selected);
         let resolved = self.resolve(&mut spec);
         self.lookups().selected = selected;
@@ -103,15 +107,19 @@ impl Writer<'_> {
 
         let mut validator = ServiceValidator::new(self.trial.cluster);
         validator.skip_hooks();
+        // `None` after the id makes the write unconditional: there is no version to compare.
         let write = match target {
             Some(_) => validator.roll_back(old.id, None, target, self.now)?,
             None => {
                 let (spec_json, _) = canonical_json(&spec)?;
+                // The update supplies no new registry credentials.
                 validator.update(old.id, None, spec_json, None, None, self.now)?
             }
         };
 
         let name = &old.name;
+        // The empty strings mean that the write concerns no part of the files, and that the plan
+        // shows no reason apart from the differences.
         self.apply(write, service_change(Verb::RollBack, name), "")?;
         self.describe_service(ChangeAction::RollBack, name, "", differences);
 
@@ -121,7 +129,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Returns a revision of `service` that has `spec`, and whose hook has not failed.
+    /// Returns a revision of `service` that has `spec`, and whose hook, if any, has succeeded.
     fn revision_with(
         &mut self,
         service: &Service,
@@ -131,6 +139,7 @@ impl Writer<'_> {
         let blocked = store.blocked_revisions(service);
 
         let mut candidates = Vec::from_iter(store.revisions(service.id).map(|it| it.id));
+        // A predecessor is a removed service that had the same name, and thus the same id.
         candidates.retain(|id| !service.is_revision_of_predecessor(*id));
         candidates.retain(|id| blocked.iter().all(|entry| entry.revision != *id));
 

@@ -111,8 +111,8 @@ impl Lookups {
             .unwrap_or_default()
     }
 
-    /// Returns the latest rotation after the version with this full name, or else that version. It
-    /// may have been removed.
+    /// Returns the latest rotation after the version with this full name, or else that version.
+    /// Returns `None` if that version was removed and no rotation follows it.
     pub fn follow_rotations(&self, kind: ObjectKind, version: &str) -> Option<&Version> {
         let (base, number) = match self.numbers.get(&(kind, version.to_owned())) {
             Some((base, number)) => (base.as_str(), *number),
