@@ -39,6 +39,8 @@ impl ServiceReconciler<'_> {
         }
 
         let assessment = (self.input.assess_canary)(self.service.id, canary);
+        // The analysis compares the canary tasks' traffic with that of the stable tasks. Its
+        // verdict counts only if the policy enables it.
         let reason = if assessment.verdict.is_worse() && policy.analysis.is_some() {
             assessment.summary
         } else {

@@ -1,9 +1,12 @@
-//! The slots of a canary release: how many a step needs, their numbers, and when they are released.
+//! The slots of a canary release: how many a step needs, their numbers, and when they are freed.
 //!
 //! A *slot* is one replica's position in a service. *Canary* slots run the new revision, in
 //! addition to the *stable* slots, which keep the old one. The *record* is the list of canary slots
 //! that the rollout stores, [`Canary::slots`]. A task is *live* until the leader decides to stop
 //! it.
+//!
+//! This reconciliation changes a copy of the record. The *stored* record is the one from before.
+//! A release is *active* during its steps, and *in progress* as long as it is active or has slots.
 //!
 //! [`Canary::slots`]: peer_model::canary::Canary::slots
 
@@ -72,8 +75,10 @@ impl ServiceReconciler<'_> {
         !stored.is_some_and(|canary| canary.has_slot(slot))
     }
 
-    /// Removes the slots that are no longer desired from the record, once their tasks have stopped.
+    /// Frees the slots that are no longer desired: removes them from the record once their tasks
+    /// have stopped. Here, "release" is the verb, and not the canary release.
     pub(crate) fn release_canary_slots(&mut self, soft_state: &SoftState) {
+        // A rejected release is no longer active, but still has slots to free.
         let Some(canary) = self.canary_in_progress() else {
             return;
         };
@@ -131,11 +136,14 @@ impl ServiceReconciler<'_> {
     /// rejected release do, so that the operator can read their errors and logs.
     pub(crate) fn is_of_rejected_canary(&self, task: &Task) -> bool {
         let is_rejected = match &self.service.rejection {
+            // An automatic rollback has happened. It has an outcome only if it ended a canary
+            // release.
             Some(rejection) => rejection.canary_outcome.is_some(),
             // The rollback of the release was refused.
             None => self.is_rollout_paused() && task.is_canary,
         };
-        // After an automatic rollback, `requested` is still the rejected revision.
+        // The task is of that release if it runs the rejected spec. After an automatic rollback,
+        // `requested` is still the rejected revision.
         is_rejected && !self.needs_replacement(task, self.service.requested())
     }
 }

@@ -95,6 +95,7 @@ impl ServiceReconciler<'_> {
             .iter()
             .all(|slot| self.has_reliable_task(*slot, soft_state));
 
+        // `peer service promote` ends a step without its duration and its minimum of traffic.
         if are_serving && self.is_step_promoted(canary) {
             if let Some(canary) = self.canary_mut() {
                 canary.percent = step.percent;
@@ -182,6 +183,7 @@ impl ServiceReconciler<'_> {
         let end = if canary.phase == CanaryPhase::Starting {
             now.mono + duration
         } else if let Some(end) = soft_state.step_end(self.service.id, canary) {
+            // This leader has already started the timer.
             return end;
         } else {
             // A new leader repeats the step, because `since` comes from the clock of another node.
