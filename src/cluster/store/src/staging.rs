@@ -28,6 +28,7 @@ impl Store {
                 key: key.clone(),
                 value,
                 extension: None,
+                // The stamp and `seq` are placeholders: this record is never stored or sent.
                 stamp: Stamp {
                     term: Term::ZERO,
                     hlc: self.ordered_clock,

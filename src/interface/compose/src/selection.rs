@@ -52,6 +52,7 @@ impl Selection {
             && selection.position_of(&own).is_none()
             && files.exists(&own)
         {
+            // It overrides the first file, and the command's other files override it.
             selection.compose_files.insert(1, own);
         }
         selection

@@ -45,6 +45,7 @@ impl Environment {
             env_file::parse(&text, path, &|name| self.peek(name), &mut added)?;
         }
 
+        // `append` overwrites, so the variables from earlier calls win.
         added.append(&mut self.files);
         self.files = added;
         Ok(())

@@ -28,6 +28,7 @@ pub async fn cancel(
 ) -> Result<(), CliError> {
     let stack = args.stack.name()?;
 
+    // The watchers start before the request, so that they print only what follows it.
     let mut watchers = Vec::new();
     for release in read_history(&stack, client).await? {
         let number = release.number;

@@ -109,11 +109,13 @@ impl Derivation<'_> {
         }
         if stack.dialect == Dialect::Project {
             check_project(stack)?;
+            // Only the volumes that the new variables add are checked.
             stack.external_volumes = &stack.external_volumes - &base.external_volumes;
             check_external_volumes(stack, client).await?;
         }
         check_networks(stack, client, console).await?;
 
+        // `false` is the value of `--with-registry-auth`.
         let mut pinner = ImagePinner::new(ResolveImage::Auto, stack.dialect, false);
         for service in &mut merged.manifest.services {
             if merged.unpinned.contains(&service.key) {
@@ -224,6 +226,7 @@ fn keep_versions(
         if let Some(version) = version.filter(|_| old == Some(content)) {
             object.clone_from(version);
         } else if content.file.is_some() {
+            // The record lacks the contents of files, so no new version can be made from it.
             let part = format!("{}.{}", kind.plural(), object.key);
             return Err(refusal(&part, Conflict::File));
         }

@@ -153,6 +153,7 @@ impl FolderArgs {
                 build: self.build.clone(),
                 is_quiet: self.quiet,
                 ttl: self.ttl,
+                // An explicit `--timeout` also replaces the shorter limit for crashes.
                 limits_crashes: self.timeout.is_none(),
             }),
         };

@@ -103,6 +103,7 @@ impl Proposal {
             return Ok(None);
         }
 
+        // The release is valid only with `--prune`. Other errors are reported first.
         if let Some(refusal) = plan.needs_prune.as_ref().filter(|_| plan.errors.is_empty()) {
             return Err(plan_error(refusal));
         }

@@ -90,9 +90,11 @@ async fn return_to(
             assigned: &BTreeSet::new(),
         };
         let mut proposal = derivation.prepare(client, console).await?;
+        // `prepare` has set `files_of`, but the cluster needs the release that the user has named.
         proposal.request.derived_from = Some(number);
         options.apply_to(&mut proposal.request);
 
+        // `None` means that another command has changed the stack in the meantime.
         if let Some(mut watcher) = proposal.submit(options, client, console).await? {
             return watcher.watch_to_end(&proposal.request, console).await;
         }

@@ -16,6 +16,7 @@ pub fn check_project(stack: &Stack) -> Result<(), CliError> {
     for service in &stack.services {
         let name = &service.short_name;
         match parse_without_files(service.spec.clone()) {
+            // `rejection` is the reason why the executor would refuse every task.
             Ok(spec) => errors.extend(spec.task.container.rejection.map(|reason| {
                 CliError::new(format!("services.{name}: no task could start: {reason}"))
             })),

@@ -253,6 +253,7 @@ impl<'a> ReleaseWatcher<'a> {
             .hint("see the client that has removed it with: peer audit")
     }
 
+    /// Prints the number of the running release that this one waits for.
     fn print_predecessor(&mut self, console: &mut Console) {
         if let Some(other) = self.status.waits_for {
             let stack = &self.stack;
@@ -292,6 +293,7 @@ impl<'a> ReleaseWatcher<'a> {
             self.note(note, console);
         }
 
+        // The next draw of the progress must not overwrite the new lines.
         if self.count_printed() != before {
             group.start_below();
         }
@@ -370,6 +372,8 @@ impl<'a> ReleaseWatcher<'a> {
                 ServiceStep::Unchanged if self.is_undo() => continue,
                 ServiceStep::Unchanged => Operation::Unchanged,
                 ServiceStep::Created | ServiceStep::Updated => Operation::Deploy,
+                // `Rollback` is an operator's request. `Revert` follows the release's own failure
+                // or its cancellation.
                 ServiceStep::RolledBack if is_rollback => Operation::Rollback,
                 ServiceStep::RolledBack => Operation::Revert,
                 ServiceStep::Pending | ServiceStep::Skipped | ServiceStep::Other(_) => continue,

@@ -60,7 +60,8 @@ pub async fn submit(api: &Api, stack: &str, request: Request) -> ApiResult {
     }
     find_existing_volumes(api, &mut manifest).await?;
 
-    // The client's ticket belongs to the last request. The others change nothing that users see.
+    // A large manifest needs uploads before its submission. The client's options, such as its
+    // ticket, belong only to the submission. The uploads change nothing that users see.
     let mut requests = Draft::new(manifest)?.requests(stack, submission)?;
     let submit = requests.pop().expect("a draft has a submission");
     for upload in requests {

@@ -76,6 +76,7 @@ impl SpecVersions<'_> {
             let stored = mounts_of(self.stored).iter().find(has_same_target);
 
             if base == Some(mount) {
+                // The mount is unchanged. `stored` is `None` if the deploy has removed it.
                 merged.extend(stored.cloned());
                 continue;
             }
@@ -84,6 +85,7 @@ impl SpecVersions<'_> {
             if is_bind && self.has_local_paths {
                 return Err(Conflict::Path);
             }
+            // The deploy has replaced or removed this mount, which cannot be repeated here.
             if base != stored {
                 return Err(Conflict::Path);
             }

@@ -22,6 +22,7 @@ impl ReleaseWatcher<'_> {
     ) {
         let state = self.status.summary.state.clone();
 
+        // `errors` has one entry for each failure that was already explained.
         while let Some(failure) = self.status.failures.get(self.errors.len()) {
             let mut error = self.explain(failure).await;
 
@@ -92,6 +93,7 @@ impl ReleaseWatcher<'_> {
         let release = format!("release {} of stack {stack}", status.summary.number);
         let mut errors = Vec::new();
         for (error, failure) in self.errors.iter().zip(&status.failures) {
+            // A failure without a service is the cancellation or the replacement itself.
             let was_stopped = matches!(state, ReleaseState::Cancelled | ReleaseState::Replaced);
             errors.push(if was_stopped && failure.service.is_empty() {
                 CliError::new(format!("{release} did not complete: {error}"))
@@ -103,6 +105,7 @@ impl ReleaseWatcher<'_> {
 
         let has_tried_rollback = match state {
             ReleaseState::Failed | ReleaseState::RolledBack => self.options.rolls_back,
+            // A cancelled release reverts its updates, but a cancelled undo only stops.
             _ => *state == ReleaseState::Cancelled && !self.is_undo(),
         };
         if has_tried_rollback {

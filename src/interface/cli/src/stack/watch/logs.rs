@@ -34,6 +34,7 @@ pub async fn print_failure_log(
 
     let suspects = tasks.iter().filter_map(|task| {
         let updated = task.updated_at.parse::<Timestamp>().ok();
+        // True if the release has recorded this task as the probable cause.
         let is_named = failure.task.as_ref() == Some(&task.id);
 
         let suspicion = match task.status.state {
