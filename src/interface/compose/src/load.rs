@@ -206,6 +206,7 @@ impl Loader {
             selection: &self.selection,
             files: &self.files,
         };
+        // `0` is the depth of `include`: these are the command's own files.
         let mut merged = if dialect.has(Rule::MergesLikeCompose) {
             include::merge_files(files, 0, &context, &mut report)?
         } else {
@@ -366,6 +367,7 @@ fn convert_with_builds(
         return Ok(stack);
     }
 
+    // `extract_builds` changes `merged`, but `resolved` must show the `build` keys as written.
     let with_builds = merged.clone();
     let builds = build::extract_builds(&mut merged, profiles, context, report)?;
 

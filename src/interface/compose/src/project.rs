@@ -106,6 +106,7 @@ pub fn stack_name(
         return project_name(files, &selection.dir(), variables);
     };
 
+    // Without named files, the variables come from the environment's own `.env.NAME`.
     if selection.env_files.is_none()
         && let Some(name) = variables.of_files(NAME_VARIABLE)
         && !name.is_empty()

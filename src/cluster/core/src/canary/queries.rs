@@ -165,6 +165,7 @@ pub fn awaits_promotion(service: &Service, cluster: &ClusterState) -> bool {
 
     let spec = cluster.specs.get(service.current);
     let policy = spec.and_then(|spec| spec.canary.as_ref());
+    // "waiting" is the state of a step without a duration that no operator has ended yet.
     policy
         .is_some_and(|policy| active_state(store, service.id, canary, &policy.steps).0 == "waiting")
 }

@@ -80,6 +80,7 @@ pub async fn provide_images(
     } else {
         build_all(&jobs, &runner, console).await?
     };
+    // An image that only serves as the base of another one is not pushed.
     images.retain(|name, _| is_deployed(name, stack));
 
     let mut ids = BTreeMap::new();

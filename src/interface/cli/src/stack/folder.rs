@@ -58,6 +58,8 @@ pub async fn provide_local_parts(
     }
 
     let image_ids = provide_images(stack, &project, build, is_quiet, client, console).await?;
+    // A mask is a volume that only hid a part of a mounted source folder. It is needless once that
+    // mount is `left_out`.
     let masks = masks::remove_masks(stack, &paths.left_out, &image_ids).await?;
     content::provide_content(&paths.contents, stack, build.dry_run, client, console).await?;
 

@@ -133,6 +133,7 @@ fn missing_reservation<'a>(
 ) -> Option<(&'a str, &'a String)> {
     let reserved = Vec::from_iter(auxiliary_addresses(&existing.ipam).map(|(_, address)| address));
 
+    // A fixed address is an auxiliary address whose name is the prefix and the service's name.
     auxiliary_addresses(wanted.create.as_ref()?.ipam.as_ref()?)
         .filter(|(_, address)| !reserved.contains(address))
         .find_map(|(name, address)| Some((name.strip_prefix(RESERVATION_PREFIX)?, address)))

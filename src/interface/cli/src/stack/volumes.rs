@@ -12,6 +12,7 @@ use peer_compose::Stack;
 
 /// Fails if no node has an external volume of the stack. The engine would create an empty one.
 pub async fn check_external_volumes(stack: &Stack, client: &Client) -> Result<(), CliError> {
+    // A name with `{{` is a template, whose result depends on the task.
     for name in stack
         .external_volumes
         .iter()

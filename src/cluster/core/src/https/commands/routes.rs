@@ -185,6 +185,7 @@ fn is_from_stack_deploy(
     store: &Store,
     specs: &SpecCache,
 ) -> bool {
+    // Each release puts its own time into this label, so a new value identifies a release.
     let Some(stamp) = spec.labels.get(DEPLOY_STAMP_LABEL) else {
         return false;
     };

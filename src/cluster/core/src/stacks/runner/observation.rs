@@ -149,7 +149,8 @@ impl Observer<'_> {
 
         match verdict {
             RolloutVerdict::Converged => {
-                // A node has yet to apply the service's latest access restriction.
+                // A restriction removes a published port or limits the access to it. The service is
+                // not done while a node is about to apply one.
                 if is_applying_restriction(service, self.restrictions, cluster, self.now) {
                     Standing::InProgress
                 } else {

@@ -29,6 +29,7 @@ pub struct Project {
 impl Project {
     /// Reads the project that has loaded `stack` from the Compose `files`.
     pub async fn open(files: &[PathBuf], stack: &Stack) -> Result<Self, CliError> {
+        // `-` stands for stdin. Its parent is the current folder.
         let first = files.first().map_or(Path::new("-"), PathBuf::as_path);
         let first = std::path::absolute(first)
             .map_err(|error| CliError::new(format!("cannot read the current folder: {error}")))?;
