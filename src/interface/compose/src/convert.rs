@@ -54,6 +54,7 @@ pub fn convert(
 
     // As in Docker, a stack's unused secrets and configs are created, but unused networks are not.
     networks.retain(|network| used.networks.contains(&network.short_name));
+    // An object without content is external, and matters only if a service uses it.
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
@@ -95,6 +96,7 @@ pub fn convert(
         services,
         dir: context.dir.to_owned(),
         file_names: context.selection.names(),
+        // `Loader::load` completes the remaining fields.
         source: String::new(),
         files: Vec::new(),
         variable_files: Vec::new(),

@@ -173,6 +173,7 @@ fn interpolate_string(
     }
 
     Ok(match unset.first() {
+        // The value is only marked. It fails the load later, if the deploy uses it.
         Some(name) => crate::unset::mark(&expanded, text, name),
         None => expanded,
     })

@@ -115,6 +115,7 @@ impl Resolver<'_> {
                 };
 
                 let mut base = self.base(&other, base_name, depth, &fail)?;
+                // The relative paths of the base must still start at its own file.
                 rebase(&mut base, &path, written.parent().unwrap_or(&written));
                 base
             }

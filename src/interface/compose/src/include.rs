@@ -173,6 +173,7 @@ fn load(
             build.entry("context").or_insert(json!("."));
         }
     }
+    // Makes the relative paths start at the including project. `&[]` is the top of the file.
     paths::rebase(&mut project, &[], &include.dir);
 
     let mut sections = json!({});

@@ -112,7 +112,7 @@ fn last_change<'a>(
     // restored specs without one.
     let is_at_stamp = release.has_changed_services() && !release.has_reverted_services();
 
-    // The stamps are gone, so Docker's CLI has deployed later, and that deploy is the last change
+    // If those stamps are gone, Docker's CLI has deployed later. That deploy is the last change,
     // unless `release` still runs. The causes differ if `latest` is an undo of `release`, which may
     // itself have removed the stamps.
     if is_deployed_by_docker && is_at_stamp && latest.cause == release.cause {

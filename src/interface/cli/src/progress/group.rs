@@ -156,6 +156,7 @@ impl<'a> ServiceGroup<'a> {
 
                 if has_details && polls < MAX_FINAL_POLLS {
                     polls += 1;
+                    // `None` selects the service's latest revision.
                     watcher.revision = None;
                     watcher.step(console).await;
                     line = watcher.summary();

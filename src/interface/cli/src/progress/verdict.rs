@@ -191,6 +191,7 @@ pub async fn recovery_command(
 
     // Ignore errors: without the history, the hint is only less specific.
     let history: Vec<Revision> = client.get(&history_path(target)).await.unwrap_or_default();
+    // `fallback` marks the revision that is still serving.
     match history.iter().find(|revision| revision.fallback) {
         Some(revision) => Some(format!(
             "peer service rollback --to {} {name}",

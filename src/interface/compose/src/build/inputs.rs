@@ -167,6 +167,7 @@ fn dockerfile(
 
     Ok(match (file, inline) {
         (Some(_), Some(_)) => return Err(field.error(BuildError::TwoDockerfiles)),
+        // A `location` that is not absolute is the URL of a Git repository.
         (Some(file), None) if location.is_absolute() => DockerfileSource::File(location.join(file)),
         (Some(file), None) => DockerfileSource::File(file.into()),
         (None, Some(text)) => DockerfileSource::Inline(text),

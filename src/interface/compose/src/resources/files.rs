@@ -130,6 +130,7 @@ fn read_data(
 
     if let Some(environment) = field.get("environment") {
         let variable = environment.text()?;
+        // `value_of_variable` records nothing, but a release needs this value to load again.
         context.variables.record(&variable);
         return match value_of_variable(field, &variable, context) {
             Some(value) => Ok(value.as_bytes().to_vec()),

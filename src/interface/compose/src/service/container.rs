@@ -189,6 +189,7 @@ fn capabilities(service: &Field<'_>, key: &str) -> Result<BTreeSet<String>, Comp
     if names.contains("ALL") {
         names.retain(|name| name == "ALL");
     }
+    // Docker's keyword for emptying the list is no capability.
     names.remove("RESET");
     Ok(names)
 }

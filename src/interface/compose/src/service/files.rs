@@ -119,6 +119,7 @@ pub(super) fn apply_credential_spec(
             )?;
             reference = Some(ConfigReference {
                 name: Some(name.clone()),
+                // This marks a config that the engine uses, and that is not mounted as a file.
                 runtime: Some(BTreeMap::new()),
                 ..Default::default()
             });

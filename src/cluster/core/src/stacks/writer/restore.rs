@@ -112,7 +112,7 @@ impl Writer<'_> {
             Some(_) => validator.roll_back(old.id, None, target, self.now)?,
             None => {
                 let (spec_json, _) = canonical_json(&spec)?;
-                // The update supplies no new registry credentials.
+                // The update has no new registry credentials, and creates no secret or config.
                 validator.update(old.id, None, spec_json, None, None, self.now)?
             }
         };

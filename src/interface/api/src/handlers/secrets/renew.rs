@@ -184,7 +184,9 @@ impl<'a> Versions<'a> {
     }
 }
 
-/// Returns the spec of the version `name`: that of `previous`, with the changes in `requested`.
+/// Returns the spec of the version `name`: that of `previous`, with the changes in `requested`. It
+/// is a *rotation* if the services move to it. Later releases of a stack then keep it until its
+/// file changes.
 fn next_version_spec(
     previous: &Object,
     mut requested: RawObject,
