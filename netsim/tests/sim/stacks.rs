@@ -9,7 +9,9 @@ use netsim::sim::run;
 use peer_api_types::DependencyCondition::Healthy;
 use peer_model::jobs::RunOutcome;
 use peer_model::spec::PRE_START_LABEL;
-use peer_model::stacks::Outcome::{Cancelled, Overridden, Replaced, RolledBack, Succeeded};
+use peer_model::stacks::Outcome::{
+    Applied, Cancelled, Overridden, Replaced, RolledBack, Succeeded,
+};
 use peer_model::stacks::{Outcome, Phase};
 use std::collections::BTreeSet;
 
@@ -197,6 +199,30 @@ fn rollback_to_earlier_release_keeps_later_variable() {
 
     let result = assert_ends_with(&plan, &[Succeeded; 4], &["db:1", "api:1", "web:1"]);
     assert_outcomes(&result, HOOK_JOB, &[RunOutcome::Succeeded; 3]);
+}
+
+/// A detached release does not wait for its hook, and a rollback would start the API without one.
+#[test]
+fn rollback_to_detached_release_is_refused_unless_its_hook_has_succeeded() {
+    for (hook, rollback, image) in [
+        (HOOK, &[Succeeded][..], "api:2"),
+        ("exit 1 2000", &[], "api:3"),
+    ] {
+        // Another service would make the release wait for the hook.
+        let mut detached = shop("api:2", hook, "web:1");
+        detached.services.pop();
+        detached.is_detached = true;
+
+        let ops = vec![
+            (SECOND_S, deploy(detached)),
+            (30, deploy(shop("api:3", HOOK, "web:1"))),
+            (45, command(StackCommand::RollBackTo(2))),
+        ];
+        let plan = after_first_release(ops, Vec::new());
+
+        let outcomes = [&[Succeeded, Applied, Succeeded], rollback].concat();
+        assert_ends_with(&plan, &outcomes, &["db:1", image, "web:1"]);
+    }
 }
 
 /// S7 checks that the refusal changes no record.

@@ -19,8 +19,8 @@ const TASKS: [&str; 4] = ["shop_db", "shop_web", "shop_web", "shop_worker"];
 /// The exit status of a client that has lost its agent.
 const OUTCOME_UNKNOWN: i32 = 5;
 
-/// `NAME` stands for the deploy's name, `IMAGE` for busybox, and `PROGRAM` for the worker's program.
-/// The worker is updated last, so its failure rolls back the other services.
+/// `NAME` stands for the deploy's name, `IMAGE` for busybox, and `PROGRAM` for the worker's
+/// program. The worker is updated last, so its failure rolls back the other services.
 const COMPOSE_FILE: &str = "\
 name: shop
 x-deploy: &deploy

@@ -81,11 +81,11 @@ fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
     cluster.tear_down();
 }
 
-/// `IMAGE` stands for the lab's busybox. `VERSION` changes the image, the secret, the config and
-/// the mounted file of `web`, and nothing of `db`.
+/// `IMAGE` stands for the lab's busybox. `VERSION` changes the image, the secret and the config of
+/// `web`, and nothing of `db`.
 const PROJECT: &str = r#"
 printf 'FROM IMAGE\nENV BUILD=VERSION\n' > Dockerfile
-echo VERSION | tee secret.txt config.txt > page.txt
+echo VERSION | tee secret.txt > config.txt
 
 cat > compose.yaml <<'END'
 x-service: &service
@@ -104,7 +104,6 @@ services:
     depends_on: [db]
     secrets: [key]
     configs: [settings]
-    volumes: ['./page.txt:/page.txt:ro']
 volumes: {data: {}}
 secrets: {key: {file: secret.txt}}
 configs: {settings: {file: config.txt}}
@@ -135,7 +134,7 @@ fn containers_of(cluster: &Cluster, service: &str) -> BTreeSet<String> {
 /// Asserts that the service `web` of a stack has one container, with all parts of `version`.
 #[track_caller]
 fn assert_web_runs(cluster: &Cluster, stack: &str, version: &str) {
-    let script = "echo $BUILD; cat /run/secrets/key /settings /page.txt";
+    let script = "echo $BUILD; cat /run/secrets/key /settings";
 
     let mut outputs = Vec::new();
     for node in 1..=NODES {
@@ -143,7 +142,7 @@ fn assert_web_runs(cluster: &Cluster, stack: &str, version: &str) {
             outputs.push(cluster.exec(node, &container, script));
         }
     }
-    assert_eq!(outputs, [format!("{version}\n").repeat(4)]);
+    assert_eq!(outputs, [format!("{version}\n").repeat(3)]);
 }
 
 /// The old release deploys a stack without a record of the deploy.

@@ -167,9 +167,10 @@ pub fn subnet_of(core: &Core, network: ObjectId) -> Option<&Subnet> {
     }
 }
 
-/// Returns the id of the network with this name.
-pub fn network_id(cluster: ClusterId, name: &str) -> ObjectId {
-    ObjectId::from_name(cluster, ObjectKind::Network, name)
+/// Returns the id of the network with this name. A release refers to a network by its id.
+pub fn network_id(cluster: ClusterId, name_or_id: &str) -> ObjectId {
+    let by_name = || ObjectId::from_name(cluster, ObjectKind::Network, name_or_id);
+    name_or_id.parse().unwrap_or_else(|_| by_name())
 }
 
 /// Returns everything that has an owner in a node's records.
@@ -310,12 +311,9 @@ fn has_free_address(core: &Core, network: ObjectId) -> bool {
 
 /// Returns whether each network of a spec has a free address.
 pub fn has_free_addresses(core: &Core, spec: &ServiceSpec) -> bool {
-    let store = core.inspect().store();
     spec.task.container.networks.iter().all(|reference| {
-        let subnet = store
-            .subnets()
-            .find(|subnet| subnet.name == reference.target);
-        subnet.is_some_and(|subnet| has_free_address(core, subnet.network))
+        let network = network_id(core.inspect().cluster_id(), &reference.target);
+        subnet_of(core, network).is_some() && has_free_address(core, network)
     })
 }
 

@@ -6,8 +6,9 @@
 //!
 //! The state of a service comes from the simulated containers, not from the tasks' statuses.
 
-use super::desired_state::{has_broken_image, is_paused};
+use super::desired_state::{awaits_hook, has_broken_image, is_paused};
 use super::live_tasks_of;
+use super::runs::RunChecker;
 use crate::invariants::Violation;
 use crate::sim::node::Nodes;
 use peer_core::Core;
@@ -21,6 +22,13 @@ use std::collections::BTreeSet;
 /// The kinds that explain a slot without a serving task.
 const SHORTAGE_KINDS: [ConditionKind; 2] =
     [ConditionKind::ReplicasMissing, ConditionKind::CrashLoop];
+/// The further kinds that explain a job's slot that no task has completed.
+const JOB_KINDS: [ConditionKind; 2] = [ConditionKind::JobFailed, ConditionKind::RunFailed];
+/// The kinds that explain a hook that has ended without success.
+const HOOK_KINDS: [ConditionKind; 2] = [
+    ConditionKind::PreStartFailed,
+    ConditionKind::PreStartUnknown,
+];
 /// The kinds that a service in its desired state must not have.
 const FAULT_KINDS: [ConditionKind; 7] = [
     ConditionKind::ReplicasMissing,
@@ -43,13 +51,13 @@ struct Requirement {
 }
 
 /// Describes a node whose list lacks a condition (O1), or has a false one (O2).
-pub fn wrong_conditions(nodes: &Nodes, now: u64) -> Option<Violation> {
+pub fn wrong_conditions(nodes: &Nodes, runs: &RunChecker, now: u64) -> Option<Violation> {
     let (_, leader) = nodes.leader_core(now)?;
 
     let mut required = Vec::new();
     let mut healthy = BTreeSet::new();
     for service in &leader.query().services() {
-        let state = ServiceTruth::new(nodes, now, leader, service);
+        let state = ServiceTruth::new(nodes, runs, now, leader, service);
         required.extend(state.requirements());
         if state.is_healthy() {
             healthy.insert(state.subject());
@@ -91,16 +99,27 @@ struct ServiceTruth<'a> {
     leader: &'a Core,
     service: &'a ServiceView,
     serving: Vec<&'a Task>,
-    /// The other tasks, except those of a global service on nodes that are down.
+    /// The other tasks, except those of a global service on nodes that are down, and those that
+    /// have completed their part of a job.
     idle: Vec<&'a Task>,
 }
 
 impl<'a> ServiceTruth<'a> {
-    fn new(nodes: &Nodes, now: u64, leader: &'a Core, service: &'a ServiceView) -> Self {
+    fn new(
+        nodes: &Nodes,
+        runs: &RunChecker,
+        now: u64,
+        leader: &'a Core,
+        service: &'a ServiceView,
+    ) -> Self {
         let mut serving = Vec::new();
         let mut idle = Vec::new();
 
         for task in live_tasks_of(leader, service.service.id) {
+            if service.spec.mode.is_job() && runs.has_completed(task.id) {
+                continue;
+            }
+
             // The pending task of a global service has its node only in its slot.
             let node = match task.slot {
                 Slot::Node(node) => Some(node),
@@ -145,6 +164,9 @@ impl<'a> ServiceTruth<'a> {
         if may_fail || self.is_rolling() || is_paused(self.service) || !self.idle.is_empty() {
             return false;
         }
+        if awaits_hook(self.leader, self.service) {
+            return false;
+        }
 
         match self.service.spec.mode {
             Mode::Replicated(replicas) => self.serving.len() == replicas as usize,
@@ -156,10 +178,7 @@ impl<'a> ServiceTruth<'a> {
     fn pause_kinds(&self) -> Vec<ConditionKind> {
         let mut kinds = vec![ConditionKind::RolloutPaused];
         if self.service.service.pre_start.is_some() {
-            kinds.extend([
-                ConditionKind::PreStartFailed,
-                ConditionKind::PreStartUnknown,
-            ]);
+            kinds.extend(HOOK_KINDS);
         }
 
         kinds
@@ -172,10 +191,22 @@ impl<'a> ServiceTruth<'a> {
         let mut unfilled = self.idle.clone();
         unfilled.retain(|task| !filled.contains(&task.slot));
         if !unfilled.is_empty() {
+            let mut kinds = Vec::from(SHORTAGE_KINDS);
+            if self.service.spec.mode.is_job() {
+                kinds.extend(JOB_KINDS);
+            }
             required.push(Requirement {
                 subject: self.subject(),
-                kinds: SHORTAGE_KINDS.into(),
+                kinds,
                 causes: pending_reasons(&unfilled),
+            });
+        }
+
+        if awaits_hook(self.leader, self.service) {
+            required.push(Requirement {
+                subject: self.subject(),
+                kinds: HOOK_KINDS.into(),
+                causes: Vec::new(),
             });
         }
 

@@ -150,7 +150,7 @@ impl ConvergenceChecker {
             return;
         }
 
-        if let Some(violation) = wrong_conditions(nodes, ctx.now) {
+        if let Some(violation) = wrong_conditions(nodes, &check.runs, ctx.now) {
             if ctx.now - quiet_since > CONDITION_DELAY_US {
                 ctx.report(Some(violation));
             }

@@ -15,6 +15,7 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::jobs::PreStartState;
 use peer_model::nodes::{Availability, Liveness};
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::services::rollout::RolloutState;
@@ -139,6 +140,11 @@ impl ServiceState<'_> {
 
     /// Returns whether the spec from which the service gets new tasks is expected to work.
     fn can_serve(&self) -> bool {
+        // A service has no tasks until its first hook has succeeded.
+        if self.service.service.previous.is_none() && awaits_hook(self.core, self.service) {
+            return false;
+        }
+
         let rollout = self.service.rollout.as_ref();
         let Some(paused) = rollout.filter(|rollout| rollout.state.is_paused()) else {
             return !has_broken_image(&self.service.spec);
@@ -448,6 +454,11 @@ fn can_move(core: &Core, service: &ServiceView) -> bool {
     }
 
     fits_anywhere(core, &service.spec) && !has_broken_image(&service.spec) && !is_paused(service)
+}
+
+/// Returns whether the hook of the service's current revision has not succeeded.
+pub fn awaits_hook(core: &Core, service: &ServiceView) -> bool {
+    core.inspect().store().pre_start_state(&service.service) != PreStartState::Passed
 }
 
 /// Returns whether the service's update or rollback is paused.

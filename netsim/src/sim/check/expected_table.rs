@@ -11,7 +11,7 @@ use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::images::ImageRef;
 use peer_model::networks::{Ipv4Net, StandaloneContainer};
 use peer_model::record::{Key, Value};
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{STACK_LABEL, ServiceSpec};
 use peer_model::tasks::{DesiredState, Task, TaskPhase};
 use peer_model::trust::Role;
 use peer_network::NetworkTable;
@@ -61,10 +61,30 @@ pub fn expected_table(nodes: &Nodes, node: &Node, core: &Core) -> NetworkTable {
     expected.table
 }
 
-/// Returns the peer group of a service. Simulated services belong to no stack.
+fn stack_of(spec: &ServiceSpec) -> Option<String> {
+    spec.labels.get(STACK_LABEL).cloned()
+}
+
 fn peer_group(spec: &ServiceSpec) -> String {
+    let stack = stack_of(spec).unwrap_or_default();
     let image = ImageRef::parse(&spec.task.container.image);
-    format!("/{}", image.repository())
+    format!("{stack}/{}", image.repository())
+}
+
+/// Returns the names of a service on a network. Its stack, if it has one, has its own copy of each.
+fn scoped_names(spec: &ServiceSpec, network: ObjectId, texts: &BTreeSet<String>) -> Vec<Name> {
+    let mut names = Vec::new();
+    for text in texts {
+        let name = Name::new(network, text);
+        names.extend(stack_of(spec).map(|stack| name.in_scope(Scope::Stack(stack))));
+        names.push(name);
+    }
+    names
+}
+
+/// Returns the name that lists the tasks of the service `name`.
+fn tasks_name(name: &Name) -> Name {
+    Name::new(name.network, &format!("tasks.{}", name.text)).in_scope(name.scope.clone())
 }
 
 /// A table under construction. The first entry for an address wins, so the order of the steps
@@ -253,15 +273,10 @@ impl<'a> ExpectedTable<'a> {
             // Without a virtual IP, the service's names resolve to its tasks.
             let virtual_ip = service.virtual_ips.get(&network);
             let answer = virtual_ip.map_or(listed.as_slice(), std::slice::from_ref);
-            for name in names {
-                self.add_name(network, &name, answer);
-                self.add_name(network, &format!("tasks.{name}"), &listed);
-                self.add_starting(
-                    service,
-                    Name::new(network, &name),
-                    &starting,
-                    &first_unhealthy,
-                );
+            for name in scoped_names(&service.spec, network, &names) {
+                self.add_entry(name.clone(), answer);
+                self.add_entry(tasks_name(&name), &listed);
+                self.add_starting(service, name, &starting, &first_unhealthy);
             }
 
             if let Some(ip) = virtual_ip {
@@ -305,7 +320,7 @@ impl<'a> ExpectedTable<'a> {
             return;
         }
 
-        let mut lists = vec![Name::new(name.network, &format!("tasks.{}", name.text))];
+        let mut lists = vec![tasks_name(&name)];
         if !service.virtual_ips.contains_key(&name.network) {
             lists.push(name);
         }
@@ -391,7 +406,7 @@ impl<'a> ExpectedTable<'a> {
                     forwards,
                     servers: Vec::new(),
                     has_own_servers: false,
-                    stack: None,
+                    stack: spec.and_then(|spec| stack_of(spec)),
                     service: Some(task.service),
                     is_ready: status.is_some_and(|status| status.phase == TaskPhase::Running),
                     peer_group: spec

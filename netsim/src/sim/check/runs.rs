@@ -6,6 +6,7 @@
 //!   advances that time or shortens a gap. A run is recorded as succeeded only if one of its
 //!   containers has exited with code 0.
 //! - J3: no container with a new task template starts before every step of its hook has succeeded.
+//!   A stack returns to an earlier release without a hook, so that release's hook must have.
 //! - J4: in the end, no schedule is behind and every run has finished.
 //!
 //! The starts and the exits are those of the simulated engines.
@@ -22,6 +23,7 @@ use peer_model::jobs::{JobRuns, PreStartRun, Run, RunCause, RunOutcome};
 use peer_model::record::{Key, Record, RevisionId, Value};
 use peer_model::services::Service;
 use peer_model::spec::{self, RestartCondition, Schedule, ServiceSpec};
+use peer_model::stacks::Cause;
 use peer_model::tasks::{Slot, Task};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +62,8 @@ struct KnownRevision {
     spec: ServiceSpec,
     /// The steps of each hook that the revision has waited for.
     hooks: Vec<Vec<RunId>>,
+    /// Whether the return of a stack to an earlier release has created the revision.
+    is_restored: bool,
 }
 
 /// The latest committed runs of a job.
@@ -97,6 +101,8 @@ pub struct RunChecker {
     starts: Vec<ContainerStart>,
     /// The runs of which a container has exited with code 0.
     succeeded: BTreeSet<RunId>,
+    /// The tasks of which a container has exited with code 0.
+    completed: BTreeSet<TaskId>,
 }
 
 impl RunChecker {
@@ -124,9 +130,15 @@ impl RunChecker {
 
     /// Records that a container of `task` exits with code 0.
     pub fn record_success(&mut self, task: TaskId) {
+        self.completed.insert(task);
         if let Some(run) = self.tasks.get(&task).and_then(RunId::of_task) {
             self.succeeded.insert(run);
         }
+    }
+
+    /// Returns whether a container of `task` has exited with code 0.
+    pub fn has_completed(&self, task: TaskId) -> bool {
+        self.completed.contains(&task)
     }
 
     /// Returns whether a container of the last step of a hook of `owner` has exited with code 0.
@@ -173,8 +185,9 @@ impl RunChecker {
         let revision = self
             .revisions
             .entry(service.current)
-            .or_insert(KnownRevision {
+            .or_insert_with(|| KnownRevision {
                 service: service.id,
+                is_restored: is_selected_by_rollback(log, index, service.current),
                 spec,
                 hooks: Vec::new(),
             });
@@ -282,10 +295,9 @@ impl RunChecker {
     fn missing_hook(&self, task: &Task) -> Option<Violation> {
         let spec = &self.revisions.get(&task.revision)?.spec;
         let may_start = self
-            .revisions
-            .values()
-            .filter(|other| other.service == task.service && !spec.needs_replacement(&other.spec))
-            .any(|other| other.spec.pre_start.is_none() || self.has_passed_hook(other));
+            .revisions_of(task.service)
+            .filter(|other| !spec.needs_replacement(&other.spec))
+            .any(|other| self.has_passed_hook(other) || self.restores_passed_hook(other));
         if may_start {
             return None;
         }
@@ -297,10 +309,49 @@ impl RunChecker {
         Some(Violation::new("J3", message))
     }
 
+    fn revisions_of(&self, service: ServiceId) -> impl Iterator<Item = &KnownRevision> {
+        let revisions = self.revisions.values();
+        revisions.filter(move |revision| revision.service == service)
+    }
+
     fn has_passed_hook(&self, revision: &KnownRevision) -> bool {
+        if revision.spec.pre_start.is_none() {
+            return true;
+        }
+
         let mut hooks = revision.hooks.iter();
         hooks.any(|steps| steps.iter().all(|step| self.succeeded.contains(step)))
     }
+
+    /// Returns whether a rollback has created `revision` from one that has passed its hook. The
+    /// rollback keeps the current variables and the counter of `--force`.
+    fn restores_passed_hook(&self, revision: &KnownRevision) -> bool {
+        if !revision.is_restored {
+            return false;
+        }
+
+        let task = &revision.spec.task;
+        self.revisions_of(revision.service).any(|earlier| {
+            let mut spec = earlier.spec.clone();
+            spec.task.container.env = task.container.env.clone();
+            spec.task.force_update = task.force_update;
+
+            !revision.spec.needs_replacement(&spec) && self.has_passed_hook(earlier)
+        })
+    }
+}
+
+/// Returns whether the entry `index` gives `revision` to a step of a stack's return to an earlier
+/// release.
+fn is_selected_by_rollback(log: &LogChecker, index: u64, revision: RevisionId) -> bool {
+    let mut written = log.records_at(index).filter(|record| record.seq == index);
+    written.any(|record| match &record.value {
+        Some(Value::Release(release)) if matches!(release.cause, Cause::RollbackTo(_)) => {
+            let mut steps = release.steps.iter();
+            steps.any(|step| step.state.revision() == Some(revision))
+        }
+        _ => false,
+    })
 }
 
 /// Returns the current spec of a service after the entry `index`.
