@@ -81,11 +81,32 @@ fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
     cluster.tear_down();
 }
 
-/// `IMAGE` stands for the lab's busybox. `VERSION` changes the image, the secret and the config of
-/// `web`, and nothing of `db`.
+/// A stack that has the files of [`PROJECT`].
+struct Stack {
+    name: &'static str,
+    /// The arguments of `peer` that deploy it.
+    command: &'static str,
+    /// The keys of `web` that provide its image and its variable `BUILD`.
+    web_keys: &'static str,
+}
+
+const BLOG: Stack = Stack {
+    name: "blog",
+    command: "deploy",
+    web_keys: "build: .",
+};
+const SHOP: Stack = Stack {
+    name: "shop",
+    command: "stack deploy -c compose.yaml shop",
+    web_keys: "image: IMAGE, environment: {BUILD: VERSION}",
+};
+
+/// `IMAGE` stands for the lab's busybox. `VERSION` changes the variable, the secret and the config
+/// of `web`, and nothing of `db`.
 const PROJECT: &str = r#"
 printf 'FROM IMAGE\nENV BUILD=VERSION\n' > Dockerfile
 echo VERSION | tee secret.txt > config.txt
+echo secret.txt > .dockerignore
 
 cat > compose.yaml <<'END'
 x-service: &service
@@ -99,29 +120,25 @@ services:
     environment: {PASSWORD: hunter2}
     volumes: ['data:/data']
   web:
-    <<: *service
-    build: .
-    depends_on: [db]
-    secrets: [key]
-    configs: [settings]
+    {<<: *service, WEB_KEYS, depends_on: [db], secrets: [key], configs: [settings]}
 volumes: {data: {}}
 secrets: {key: {file: secret.txt}}
 configs: {settings: {file: config.txt}}
 END
 "#;
 
-/// Deploys a version of the stack `name` with the program `client`, and returns its output.
-fn deploy(cluster: &Cluster, client: &Path, name: &str, version: &str) -> String {
-    let dir = cluster.lab.config.dir.join(name);
+/// Deploys a version of a stack with the program `client`.
+fn deploy(cluster: &Cluster, client: &Path, stack: &Stack, version: &str) {
+    let dir = cluster.lab.config.dir.join(stack.name);
     std::fs::create_dir_all(&dir).unwrap();
 
     let project = PROJECT
+        .replace("WEB_KEYS", stack.web_keys)
         .replace("IMAGE", &busybox_image())
         .replace("VERSION", version);
-    let dir = dir.display();
-    let client = client.display();
-    let script = format!("set -e; exec 2>&1; cd {dir}\n{project}\n{client} deploy --timeout 90s");
-    cluster.run(1, &script)
+    let command = format!("{} {} --timeout 90s", client.display(), stack.command);
+    let script = format!("set -e; cd {}\n{project}\n{command}", dir.display());
+    cluster.run(1, &script);
 }
 
 /// Returns the ids of a service's running containers on all nodes.
@@ -133,12 +150,13 @@ fn containers_of(cluster: &Cluster, service: &str) -> BTreeSet<String> {
 
 /// Asserts that the service `web` of a stack has one container, with all parts of `version`.
 #[track_caller]
-fn assert_web_runs(cluster: &Cluster, stack: &str, version: &str) {
+fn assert_web_runs(cluster: &Cluster, stack: &Stack, version: &str) {
+    let service = format!("{}_web", stack.name);
     let script = "echo $BUILD; cat /run/secrets/key /settings";
 
     let mut outputs = Vec::new();
     for node in 1..=NODES {
-        for container in cluster.containers(node, &format!("{stack}_web")) {
+        for container in cluster.containers(node, &service) {
             outputs.push(cluster.exec(node, &container, script));
         }
     }
@@ -151,39 +169,39 @@ fn stack_keeps_rollback_and_accepts_deploys_after_upgrade_from_old_release() {
     let cluster = old_cluster();
     let old_release = path_from_env("PEER_TEST_OLD_RELEASE");
     let new_release = require_peer();
-    for stack in ["blog", "shop"] {
+    for stack in [BLOG, SHOP] {
         for version in ["one", "two"] {
-            deploy(&cluster, &old_release, stack, version);
+            deploy(&cluster, &old_release, &stack, version);
         }
     }
 
-    let databases = || ["blog_db", "shop_db"].map(|service| containers_of(&cluster, service));
-    let databases_before = databases();
-    let web_before = containers_of(&cluster, "shop_web");
+    let containers = |stack: &Stack| {
+        ["db", "web"].map(|key| containers_of(&cluster, &format!("{}_{key}", stack.name)))
+    };
+    let before = containers(&SHOP);
     for node in 1..=NODES {
         cluster.lab.install(node, &new_release);
         cluster.restart_agent(node);
     }
 
-    // The first release of one stack is a rollback, and that of the other an unchanged deploy.
-    let roll_back = |stack: &str| {
+    // An unchanged deploy replaces neither a task nor the target of the rollback.
+    deploy(&cluster, &new_release, &SHOP, "two");
+    assert_eq!(containers(&SHOP), before);
+
+    for stack in [BLOG, SHOP] {
         let client = new_release.display();
-        cluster.run(1, &format!("{client} stack rollback --timeout 90s {stack}"));
-    };
-    roll_back("blog");
-    assert_web_runs(&cluster, "blog", "one");
+        let rollback = format!("{client} stack rollback --timeout 90s {}", stack.name);
+        cluster.run(1, &rollback);
+        assert_web_runs(&cluster, &stack, "one");
 
-    let output = deploy(&cluster, &new_release, "shop", "two");
-    assert!(output.contains("Stack shop has no changes"), "{output}");
-    assert_eq!(containers_of(&cluster, "shop_web"), web_before);
+        deploy(&cluster, &new_release, &stack, "three");
+        assert_web_runs(&cluster, &stack, "three");
+    }
 
-    // The unchanged deploy has not replaced the target of the rollback.
-    roll_back("shop");
-    assert_web_runs(&cluster, "shop", "one");
+    // The first `peer deploy` after the upgrade adds network aliases, which replaces the tasks.
+    let before = containers(&BLOG);
+    deploy(&cluster, &new_release, &BLOG, "three");
+    assert_eq!(containers(&BLOG), before);
 
-    deploy(&cluster, &new_release, "blog", "three");
-    assert_web_runs(&cluster, "blog", "three");
-
-    assert_eq!(databases(), databases_before);
     cluster.tear_down();
 }
