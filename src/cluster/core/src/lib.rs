@@ -96,6 +96,7 @@ mod command;
 mod conditions;
 pub mod consensus;
 mod controller;
+mod deletion;
 mod disk;
 mod driver_events;
 mod entries;

@@ -11,6 +11,7 @@
 
 mod admission;
 mod canary;
+mod deletion;
 mod edge;
 mod queue;
 mod repository;
@@ -19,6 +20,7 @@ mod stack;
 
 pub use admission::AdmissionError;
 pub use canary::CanaryError;
+pub use deletion::DeletionError;
 pub use edge::EdgeError;
 pub use queue::QueueError;
 pub use repository::RepositoryError;
@@ -421,6 +423,9 @@ pub enum RequestError {
     /// A stack or its release is not in the state that the request needs.
     #[error(transparent)]
     Stack(#[from] StackError),
+    /// A volume cannot be deleted, or is being deleted.
+    #[error(transparent)]
+    Deletion(#[from] DeletionError),
 }
 
 impl RequestError {
@@ -469,6 +474,7 @@ impl RequestError {
             | Self::OutdatedAgent(_)
             | Self::UnknownRequest
             | Self::DestinationInactive { .. }
+            | Self::Deletion(_)
             | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::Tls(TlsError::JobOutdated | TlsError::NotOrdered { .. }) => ErrorCode::Conflict,
             Self::Tls(_) => ErrorCode::InvalidArgument,

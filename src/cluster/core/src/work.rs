@@ -32,6 +32,8 @@ pub enum WorkKind {
     /// This node's [spare copies](crate::Query::spare_images) of images, and its
     /// [disk pressure](crate::Query::has_disk_pressure).
     SpareImages,
+    /// The [deletions](crate::Query::assigned_deletions) that this node has not confirmed.
+    Deletions,
 }
 
 /// A change of the core's state.
@@ -48,18 +50,19 @@ pub(crate) enum Change<'a> {
 
 impl WorkKind {
     /// All kinds.
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 5] = [
         Self::Certificates,
         Self::Backups,
         Self::Alerts,
         Self::SpareImages,
+        Self::Deletions,
     ];
 
     /// Returns how long a task waits before it reads its work again, if the last query took
     /// `query_time`. The pause bounds the load of a costly query in a busy cluster.
     pub fn pause_after(self, query_time: Duration) -> Duration {
         match self {
-            Self::Certificates | Self::Backups => Duration::ZERO,
+            Self::Certificates | Self::Backups | Self::Deletions => Duration::ZERO,
             Self::Alerts => {
                 (query_time * ALERTS_PAUSE_FACTOR).clamp(MIN_ALERTS_PAUSE, MAX_ALERTS_PAUSE)
             }
@@ -84,6 +87,7 @@ impl WorkKind {
                 Change::Record(key) => is_read_for_spare_images(key),
                 Change::Liveness | Change::Keyring => true,
             },
+            Self::Deletions => matches!(change, Change::Record(Key::Deletion(_) | Key::VoterSet)),
         }
     }
 }

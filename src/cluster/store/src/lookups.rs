@@ -3,6 +3,7 @@
 //! Each larger subject has a module of its own. This one has the remaining lookups.
 
 mod certificates;
+mod deletion;
 mod services;
 mod stacks;
 mod tasks;

@@ -4,6 +4,7 @@ use crate::backups;
 use crate::backups::repositories::{self, RepoCommand};
 use crate::client::{Client, Upload, query_flag, with_query};
 use crate::console::Console;
+use crate::deletion::Scope;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
 use crate::list::{self, ListArgs, Row};
@@ -14,6 +15,7 @@ use crate::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{UpdateResponse, Volume, VolumeList, VolumeMove, percent_encode};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::fs::File;
@@ -32,6 +34,7 @@ pub enum VolumeCommand {
     Inspect(Inspect),
     Move(Move),
     Release(Release),
+    Rm(Rm),
     Export(Export),
     Import(Import),
     #[command(subcommand)]
@@ -118,6 +121,26 @@ pub struct Release {
     force: bool,
 }
 
+const RM_EXAMPLES: &str = "\
+Examples:
+  peer volume rm shop_db
+  peer volume rm --yes shop_db shop_uploads";
+
+/// Delete volumes from all nodes
+///
+/// The command lists the copies, asks for a confirmation, and waits until they are deleted. A node
+/// that is down deletes its copy when it returns. No service may mount the volume. Its backups stay.
+#[derive(Debug, Args)]
+#[command(visible_alias = "remove", after_help = RM_EXAMPLES)]
+pub struct Rm {
+    /// Name of a volume
+    #[arg(value_name = "VOLUME", required = true, value_parser = parse_volume)]
+    volumes: Vec<String>,
+    /// Do not ask for a confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
 const EXPORT_EXAMPLES: &str = "\
 Examples:
   peer volume export -o data.tar data
@@ -177,6 +200,7 @@ pub async fn run(
         VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
         VolumeCommand::Move(args) => move_volume(&args, client, console).await,
         VolumeCommand::Release(args) => release(&args, client, console).await,
+        VolumeCommand::Rm(args) => rm(&args, client, console).await,
         VolumeCommand::Export(args) => export(&args, client, console).await,
         VolumeCommand::Import(args) => import(&args, client, console).await,
         VolumeCommand::Repo(command) => repositories::run(&command, client, console).await,
@@ -261,6 +285,30 @@ async fn release(args: &Release, client: &Client, console: &mut Console) -> Resu
         }
     }
 
+    combine_errors(errors)
+}
+
+async fn rm(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    Scope::Volumes(&args.volumes)
+        .confirm(args.yes, client, console)
+        .await?;
+
+    let mut started = Vec::new();
+    let mut errors = Vec::new();
+    for volume in BTreeSet::from_iter(&args.volumes) {
+        match client.delete::<UpdateResponse>(&volume_path(volume)).await {
+            Ok(_) => started.push(volume.clone()),
+            Err(error) => errors.push(error.into()),
+        }
+    }
+
+    for volume in &started {
+        let scope = Scope::Volumes(std::slice::from_ref(volume));
+        match scope.wait(client).await {
+            Ok(()) => console.line(volume)?,
+            Err(error) => errors.push(error.about(volume)),
+        }
+    }
     combine_errors(errors)
 }
 

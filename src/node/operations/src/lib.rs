@@ -6,6 +6,7 @@
 //! - [`volumes`] lists, moves, exports and imports volumes.
 //! - [`backups`] runs the backups that the leader has assigned, and restores snapshots.
 //! - [`images`] copies images between nodes.
+//! - [`deletion`] deletes this node's copies of removed volumes and images.
 //! - [`containers`] connects to the container of any task, and to its ports.
 //! - [`logs`] reads and merges the logs of tasks.
 //! - [`networks`] probes the paths between nodes.
@@ -15,8 +16,8 @@
 //! A background task gets its work through a [`subscription`].
 //! [`engine_proxy`] sends HTTP requests to a Docker Engine.
 //!
-//! Imports go in one direction: `doctor` uses `volumes` and `networks`, and `backups` uses
-//! `volumes` and `containers`. No other feature uses another.
+//! Imports go in one direction: `doctor` uses `volumes` and `networks`, `backups` uses
+//! `volumes` and `containers`, and `deletion` uses `volumes`. No other feature uses another.
 
 #![allow(
     clippy::disallowed_methods,
@@ -28,6 +29,7 @@ pub mod agent_handle;
 pub mod attempts;
 pub mod backups;
 pub mod containers;
+pub mod deletion;
 pub mod doctor;
 pub mod engine_proxy;
 mod error;

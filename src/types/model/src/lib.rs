@@ -58,6 +58,7 @@ pub mod backups;
 pub mod canary;
 pub mod cluster_backup;
 pub mod command_log;
+pub mod deletion;
 pub mod engine;
 pub mod https;
 pub mod ids;

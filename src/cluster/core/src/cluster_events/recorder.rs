@@ -309,6 +309,8 @@ impl EventRecorder {
             | Key::BackupStatus(_)
             | Key::Receiver(_)
             | Key::Incidents(_)
+            | Key::Deletion(_)
+            | Key::Leftover(_)
             | Key::Stack(_)
             | Key::Release(..)
             | Key::ReleasePart(_)

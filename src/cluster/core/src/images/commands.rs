@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// How long a replaced version is kept although nothing names it. Another deploy may push the same
 /// name before the first one has submitted its release.
-const SUBMISSION_GRACE: Duration = Duration::from_secs(10 * 60);
+pub const SUBMISSION_GRACE: Duration = Duration::from_secs(10 * 60);
 /// The number of versions that are kept for that reason.
 const MAX_UNUSED_VERSIONS: usize = 4;
 

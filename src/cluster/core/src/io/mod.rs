@@ -35,8 +35,8 @@ mod event;
 mod request;
 
 pub use crate::request_error::{
-    AdmissionError, CanaryError, EdgeError, QueueError, RepositoryError, RequestError, RunError,
-    StackError,
+    AdmissionError, CanaryError, DeletionError, EdgeError, QueueError, RepositoryError,
+    RequestError, RunError, StackError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 

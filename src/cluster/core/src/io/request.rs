@@ -6,6 +6,7 @@ use super::{Batch, RequestError, Warning};
 use peer_crypto::TokenSecret;
 use peer_model::alerts::AlertRequest;
 use peer_model::backups::RepositoryRequest;
+use peer_model::deletion::DeletionRequest;
 use peer_model::https::edge::EdgeSettingsChange;
 use peer_model::https::host::HostName;
 use peer_model::https::{AcmeReport, AcmeSettingsChange, UnsealedCertificate};
@@ -355,6 +356,8 @@ pub enum Request {
     RecordSnapshotRead(String),
     /// Changes a stack as a whole.
     Stack(Box<StackRequest>),
+    /// Starts or confirms the deletion of data.
+    Deletion(DeletionRequest),
 }
 
 impl From<StackRequest> for Request {

@@ -149,6 +149,7 @@ impl GarbageCollector {
         garbage.find_in_audit_log(store, now);
         garbage.find_former_nodes(store, now);
         garbage.find_expired_tokens(store, now);
+        garbage.keys.extend(crate::deletion::garbage(store));
         garbage.unstarted = self.track_unstarted(cluster, now.mono);
         garbage.checks_keys = true;
     }

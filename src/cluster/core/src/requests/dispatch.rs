@@ -195,6 +195,7 @@ pub fn route(request: &Request) -> Route<'_> {
         Request::SetRebalancePolicy(policy) => volumes::define_set_rebalance_policy(*policy),
         Request::PushImage { name, version } => images::define_push(name, version),
         Request::RemoveImage(name) => images::define_remove(name),
+        Request::Deletion(request) => crate::deletion::commands::define(request),
 
         // Routes and their certificates.
         Request::UpdateEdgeSettings(change) => routes::define_update_settings(change),

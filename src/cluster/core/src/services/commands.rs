@@ -108,7 +108,9 @@ pub fn define_update<'a>(
 /// time, so that the request does not remove a later service of the same name.
 pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
     Definition::new("service.remove", move |context| {
-        ServiceValidator::new(context.cluster).remove(id, created)
+        let write = ServiceValidator::new(context.cluster).remove(id, created)?;
+        let leftovers = crate::stacks::leftovers_of_service(id, context.cluster, context.now.wall);
+        Ok(write.with(leftovers, Vec::new()))
     })
     .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
 }

@@ -167,6 +167,7 @@ impl<'a> ServiceValidator<'a> {
         }
 
         self.check_references(spec, old_spec, None)?;
+        crate::deletion::check_mounts(spec, Some(old), self.store)?;
         check_writers(
             spec,
             old_spec,

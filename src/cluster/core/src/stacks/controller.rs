@@ -178,11 +178,16 @@ impl ReleaseController {
 
         let is_idle = |stack: &&Stack| !History::of(&stack.name, store).is_busy();
         let has_expired = |stack: &&Stack| stack.expires.is_some_and(|at| at <= now.wall);
-        let expired = store.stacks().filter(has_expired).find(is_idle).cloned();
-        match expired {
-            Some(preview) => expire(&preview.name, cluster, now),
-            None => leftovers(cluster, now.wall),
+        let expired = store.stacks().filter(has_expired).filter(is_idle);
+
+        // A preview whose volume is being copied stays until a later sweep.
+        for name in Vec::from_iter(expired.map(|stack| stack.name.clone())) {
+            let changes = expire(&name, cluster, now);
+            if !changes.is_empty() {
+                return changes;
+            }
         }
+        leftovers(cluster, now.wall)
     }
 }
 

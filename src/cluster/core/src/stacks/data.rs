@@ -5,6 +5,7 @@
 //! knowledge into [`Leftover`] records. A name alone shows nothing, because `shop_x_db` could belong
 //! to the stack `shop` or to `shop_x`.
 
+use super::history::History;
 use super::{Deployed, stack_of};
 use crate::cluster::{Changes, ClusterState};
 use crate::deletion::commands::{Selection, check_not_copied, mounting_services};
@@ -47,7 +48,7 @@ impl Inventory {
 
         for Deployed { service, spec } in services {
             let id = service.public_id();
-            declared.extend(spec.declared_volumes(stack, id, store));
+            declared.extend(spec.volumes_of_stack(stack, id, store));
             mounted.extend(
                 spec.task
                     .container
@@ -58,7 +59,7 @@ impl Inventory {
 
             let mut volumes = store.anonymous_volumes(&service.name);
             for spec in stored_specs(service, cluster) {
-                volumes.extend(spec.declared_volumes(stack, id, store));
+                volumes.extend(spec.volumes_of_stack(stack, id, store));
                 built.extend(built_images(spec));
             }
             inventory.own.extend(volumes.into_iter().map(Data::Volume));
@@ -130,6 +131,8 @@ pub(super) fn leftovers(
 ) -> Changes {
     let inventory = Inventory::of(stack, services, cluster, now);
     let owner_of = |data: &Data| cluster.store.leftover(data).map(|it| it.stack.as_str());
+    let release = History::of(stack, &cluster.store).in_force();
+    let files = release.map_or(&[][..], |release| &release.provenance.files);
 
     let mut changes = Changes::new();
     for data in inventory.own {
@@ -139,6 +142,7 @@ pub(super) fn leftovers(
                 Leftover {
                     data,
                     stack,
+                    files: files.to_vec(),
                     since: now,
                 }
                 .into_change(),
@@ -153,10 +157,11 @@ pub(super) fn leftovers(
     changes
 }
 
-/// Returns true if a removed service of the stack has left a volume.
-pub(super) fn has_left_volumes(stack: &str, store: &Store) -> bool {
-    let mut leftovers = store.leftovers();
-    leftovers.any(|leftover| leftover.stack == stack && matches!(leftover.data, Data::Volume(_)))
+/// Returns the latest volume that a removed service of the stack has left.
+pub(super) fn last_left_volume<'a>(stack: &str, store: &'a Store) -> Option<&'a Leftover> {
+    let own = store.leftovers().filter(|leftover| leftover.stack == stack);
+    own.filter(|leftover| matches!(leftover.data, Data::Volume(_)))
+        .max_by_key(|leftover| leftover.since)
 }
 
 /// What the removal of a stack with its data deletes, and what it keeps.

@@ -2,10 +2,13 @@
 
 use super::Deployed;
 use super::commands::stack_write;
+use super::data::{self, StackData};
 use super::history::History;
 use super::trial::Trial;
 use crate::cluster::{Changes, ClusterState};
+use crate::command::versions::require_features;
 use crate::command::write::ValidatedWrite;
+use crate::deletion;
 use crate::io::{RequestError, StackError, Warning, WarningCode};
 use crate::secrets;
 use crate::services::commands::ServiceValidator;
@@ -22,20 +25,23 @@ pub fn remove(
     stack: &str,
     with_data: bool,
     cluster: &mut ClusterState,
-    _now: Now,
+    now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
+    check_exists(stack, with_data, cluster)?;
+
     let services = Deployed::in_stack(stack, cluster).into_iter();
     let services = Vec::from_iter(services.map(|deployed| deployed.service.id));
     let objects = objects_of(stack, &cluster.store);
 
-    let is_missing =
-        services.is_empty() && objects.is_empty() && cluster.store.stack(stack).is_none();
-    if is_missing && !with_data {
-        return Err(StackError::NoStack(stack.to_owned()).into());
+    // Only the services show which data is the stack's.
+    let mut trial = Trial::new(cluster);
+    if with_data {
+        delete_data(stack, &mut trial, now)?;
+    } else {
+        keep_data(stack, &mut trial, now);
     }
 
-    // The services come first, because they use the other objects.
-    let mut trial = Trial::new(cluster);
+    // The services go before the other objects, because they use them.
     let mut warnings = Vec::new();
     for id in services {
         let write = ServiceValidator::new(trial.cluster).remove(id, None)?;
@@ -53,6 +59,49 @@ pub fn remove(
     let records = forget(stack, with_data, &trial.cluster.store);
     trial.apply(records);
     Ok(stack_write(stack, trial.into_changes()).warn(warnings))
+}
+
+/// Fails if the removal has nothing to do.
+pub fn check_exists(
+    stack: &str,
+    with_data: bool,
+    cluster: &ClusterState,
+) -> Result<(), StackError> {
+    let store = &cluster.store;
+    let has_objects = store.stack(stack).is_some()
+        || !Deployed::in_stack(stack, cluster).is_empty()
+        || !objects_of(stack, store).is_empty();
+    let has_data = store.leftovers().any(|leftover| leftover.stack == stack)
+        || deletion::pending(store).any(|it| it.stack.as_deref() == Some(stack));
+
+    if has_objects || (with_data && has_data) {
+        return Ok(());
+    }
+    Err(StackError::NoStack(stack.to_owned()))
+}
+
+/// Starts the deletion of the stack's data, and gives up the data that must stay.
+fn delete_data(stack: &str, trial: &mut Trial<'_>, now: Now) -> Result<(), RequestError> {
+    let selection = StackData::select(stack, trial.cluster, now.wall)?.deleted;
+    let changes = deletion::commands::start(selection, trial.cluster, now);
+    trial.apply(changes);
+
+    let leftovers = trial.cluster.store.leftovers();
+    let own = leftovers.filter(|leftover| leftover.stack == stack);
+    let changes = Changes::from_iter(own.map(|it| (Key::Leftover(it.data.clone()), None)));
+    trial.apply(changes);
+    Ok(())
+}
+
+/// Records the stack's data for a later removal. That must not keep a cluster with older agents
+/// from removing the stack.
+fn keep_data(stack: &str, trial: &mut Trial<'_>, now: Now) {
+    let services = Deployed::in_stack(stack, trial.cluster);
+    let changes = data::leftovers(stack, &services, trial.cluster, now.wall);
+
+    if require_features(&mut changes.clone(), trial.cluster).is_ok() {
+        trial.apply(changes);
+    }
 }
 
 /// Returns the secrets, configs and networks of a stack.

@@ -9,6 +9,7 @@ mod cluster;
 mod cluster_key;
 mod commands;
 mod conditions;
+mod deletion;
 mod deregistration;
 mod disk;
 mod disk_pressure;

@@ -40,6 +40,7 @@ fn describe(kind: WorkKind, query: Query<'_>) -> String {
             format!("{operations:?} {}", query.needs_restic())
         }
         WorkKind::Alerts => format!("{:?}", query.receivers()),
+        WorkKind::Deletions => format!("{:?}", query.assigned_deletions()),
         WorkKind::SpareImages => {
             format!("{:?} {}", query.spare_images(), query.has_disk_pressure())
         }

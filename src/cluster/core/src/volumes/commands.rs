@@ -20,6 +20,7 @@ use crate::backups::editor::status_change;
 use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
+use crate::deletion::check_not_pending;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
 use peer_model::backups::{BackupStatus, Target};
@@ -159,7 +160,7 @@ fn find_binding<'a>(
 }
 
 /// Fails if the `binding` of the volume `name` has a hold.
-fn check_not_held(
+pub fn check_not_held(
     name: &str,
     binding: &VolumeBinding,
     cluster: &ClusterState,
@@ -184,6 +185,7 @@ fn bind(
     if !is_valid_volume_name(&name) {
         return Err(RequestError::InvalidVolumeName);
     }
+    check_not_pending(&name, &cluster.store)?;
 
     let old = cluster.store.volume(&name);
     let separate = old.map(|old| old.separate.clone()).unwrap_or_default();

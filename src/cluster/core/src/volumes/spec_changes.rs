@@ -28,6 +28,7 @@ pub fn check_data(
     let old = service.and_then(|service| specs.current(service.id, store));
     let old = old.map(AsRef::as_ref);
 
+    crate::deletion::check_mounts(new, service, store)?;
     new.check_replicas(&earlier_specs(service, store, specs))?;
     check_canary(new, old)?;
 

@@ -42,6 +42,8 @@ pub(crate) enum KeyKind {
     Stack,
     Release,
     ReleasePart,
+    Deletion,
+    Leftover,
     Unknown,
 }
 
@@ -78,6 +80,8 @@ impl KeyKind {
             Key::Stack(_) => KeyKind::Stack,
             Key::Release(..) => KeyKind::Release,
             Key::ReleasePart(_) => KeyKind::ReleasePart,
+            Key::Deletion(_) => KeyKind::Deletion,
+            Key::Leftover(_) => KeyKind::Leftover,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,

@@ -267,6 +267,12 @@ routes! {
         => Parsed(|api, call| volumes::list(api, call));
     ("GET", ["peer", "volumes", name]): AllRedacted, Read, Cluster
         => Parsed(|api, _| volumes::inspect(api, name));
+    ("DELETE", ["peer", "volumes", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| volumes::delete(api, name));
+    ("GET", ["peer", "deletion-plan"]): Admin, Read, Cluster
+        => Parsed(|api, call| volumes::plan_deletion(api, call));
+    ("GET", ["peer", "deletions"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| volumes::list_deletions(api));
     ("POST", ["peer", "volumes", name, "release"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| volumes::release(api, name, call));
     ("POST", ["peer", "volumes", name, "move"]): Admin, Steps, Cluster

@@ -28,6 +28,7 @@ use peer_model::ids::NodeId;
 use peer_netd::RouterHandle;
 use peer_operations::backups::{BackupContext, start_backups};
 use peer_operations::containers::{ContainerService, ForwardService};
+use peer_operations::deletion::Deleter;
 use peer_operations::doctor::DoctorService;
 use peer_operations::images::{ImageResolver, ImageService};
 use peer_operations::logs::LogService;
@@ -121,6 +122,8 @@ impl Startup {
         );
         let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
         task::spawn(services.volumes.clone().watch());
+        let deleter = Deleter::new(handle.clone(), services.volumes.clone(), &engine);
+        task::spawn(stop.clone().run_until_cancelled_owned(deleter.run()));
         let engine = services.volumes.guard(engine);
         let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
 

@@ -12,6 +12,7 @@ mod root;
 
 use super::image_ledger::{DownloadedImage, is_tag_of_copy};
 use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
+use crate::refused;
 use bollard::query_parameters::{PruneBuildOptions, RemoveImageOptionsBuilder};
 use peer_io_util::clock::wall;
 use peer_model::engine::OpError;
@@ -153,6 +154,39 @@ impl DockerEngine {
             if is_gone && is_copy(&image.names) && self.lacks_space(root).await {
                 self.prune_build_cache().await;
             }
+        }
+        Ok(())
+    }
+
+    /// Removes this node's copy of a pinned image, unless it was needed again after `deleted`. The
+    /// image stays in the engine if it has another name. Fails while a container uses it.
+    pub async fn remove_copy(&self, pinned: &str, deleted: WallTime) -> Result<(), OpError> {
+        let Some(tag) = super::images::tag_of_copy(pinned) else {
+            return Ok(());
+        };
+
+        // Pulls wait for this lock, so none of them finds an image that is about to be removed.
+        let mut ledger = self.inner.ledger.lock().await;
+        let Some((id, _)) = self.image_names(&tag).await? else {
+            return Ok(());
+        };
+        let entry = ledger.images.get(&id);
+        if entry.is_some_and(|image| image.last_used > deleted) {
+            return Ok(());
+        }
+
+        let names = BTreeSet::from([tag]);
+        if !self.remove_by_names(&id, &names).await? {
+            return Err(refused(format!("a container uses image {pinned}")));
+        }
+        self.inner.pulls.invalidate(pinned);
+
+        if let Some(mut image) = ledger.images.remove(&id) {
+            image.names = &image.names - &names;
+            if !image.names.is_empty() {
+                ledger.images.insert(id, image);
+            }
+            ledger.is_dirty = true;
         }
         Ok(())
     }

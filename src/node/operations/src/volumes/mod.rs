@@ -96,6 +96,16 @@ impl VolumeService {
             .await;
     }
 
+    /// Deletes this node's copy of a volume, and what an import has staged for it.
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), VolumeError> {
+        let guard = self.locks.lock(name, server::LOCK_TIMEOUT).await;
+        let _guard = guard.ok_or_else(|| VolumeError::Busy(name.to_owned()))?;
+
+        // Unlike `remove`, this also forgets an interrupted import, which would block the name.
+        self.volumes.abandon_replacement(name).await?;
+        Ok(self.volumes.remove(&server::staged_name(name)).await?)
+    }
+
     /// Starts to serve one request within this process, and returns the client's side.
     fn connect_locally(&self) -> Connection {
         let (client_reader, server_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);

@@ -41,7 +41,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub const QUEUE_CAPACITY: usize = 4;
 /// How long a request waits for another one that uses the same volume. It is longer than the
 /// transport needs to detect that the other request's client has died.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the engine may still list a container as running after its task has stopped.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -298,7 +298,7 @@ fn acknowledgement() -> Message {
     Message::Volumes(Vec::new())
 }
 
-fn staged_name(volume: &str) -> String {
+pub(super) fn staged_name(volume: &str) -> String {
     format!("{STAGING_PREFIX}{volume}")
 }
 

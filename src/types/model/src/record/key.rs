@@ -1,7 +1,8 @@
 //! The keys of all kinds of replicated records.
 
-use super::{RevisionId, WriteId};
+use super::{Hlc, RevisionId, WriteId};
 use crate::backups::Target;
+use crate::deletion::Data;
 use crate::https::CertificateId;
 use crate::https::host::HostName;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
@@ -138,6 +139,10 @@ pub enum Key {
     Release(String, u64),
     /// A piece of a release's manifest. Written by operators.
     ReleasePart(PartId),
+    /// A deletion of volumes and images that has not ended. Written by operators and by the leader.
+    Deletion(Hlc),
+    /// The stack whose removed service has left this data. Written by operators and by the leader.
+    Leftover(Data),
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }

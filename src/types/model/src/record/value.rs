@@ -6,6 +6,7 @@ use crate::audit::AuditEntry;
 use crate::backups::{BackupStatus, Repository, RepositoryWork};
 use crate::canary::{CanaryCommand, CanaryReport};
 use crate::cluster_backup::FormerNode;
+use crate::deletion::{Deletion, Leftover};
 use crate::https::edge::EdgeSettings;
 use crate::https::{
     AcmeAccount, AcmeSettings, AcmeState, Certificate, CertificateOrder, KeyGenerations,
@@ -154,6 +155,10 @@ pub enum Value {
     Release(Box<Release>),
     /// Value of [`Key::ReleasePart`].
     ReleasePart(Part),
+    /// Value of [`Key::Deletion`].
+    Deletion(Box<Deletion>),
+    /// Value of [`Key::Leftover`].
+    Leftover(Box<Leftover>),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -183,6 +188,8 @@ impl Key {
             (Key::Stack(name), Value::Stack(stack)) => stack.name == *name,
             (Key::Release(..), Value::Release(release)) => release.key() == *self,
             (Key::ReleasePart(id), Value::ReleasePart(part)) => part.id == *id,
+            (Key::Deletion(id), Value::Deletion(deletion)) => deletion.id == *id,
+            (Key::Leftover(data), Value::Leftover(leftover)) => leftover.data == *data,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry))

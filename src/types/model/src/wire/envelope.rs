@@ -221,6 +221,8 @@ record_kinds! {
     70 => Stack(name), version 1, RELEASES;
     71 => Release(stack, number), version 1, RELEASES;
     72 => ReleasePart(id), version 1, RELEASES;
+    73 => Deletion(id), version 1, RELEASES;
+    74 => Leftover(data), version 1, RELEASES;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;

@@ -78,6 +78,8 @@ impl Planner {
             | Key::BackupStatus(_)
             | Key::Receiver(_)
             | Key::Incidents(_)
+            | Key::Deletion(_)
+            | Key::Leftover(_)
             | Key::Stack(_)
             | Key::Release(..)
             | Key::ReleasePart(_)

@@ -90,6 +90,8 @@ impl Writer<'_> {
 
         let id = deployed.service.id;
         let write = ServiceValidator::new(self.trial.cluster).remove(id, None)?;
+        let leftovers = crate::stacks::leftovers_of_service(id, self.cluster(), self.now.wall);
+        let write = write.with(leftovers, Vec::new());
         self.apply(write, service_change(Verb::Remove, name), "")
     }
 

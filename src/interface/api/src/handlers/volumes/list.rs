@@ -75,16 +75,8 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
         .map(|view| (view.binding.name.clone(), render(view)))
         .collect();
 
-    let deadline = Instant::now() + LIST_TIMEOUT;
-    let queries: Vec<_> = snapshot
-        .nodes
-        .iter()
-        .map(|node| async move { (node.id, list_node(api, snapshot, node, deadline).await) })
-        .collect();
-    let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
-
     let mut unreachable = Vec::new();
-    while let Some((node, listed)) = responses.next().await {
+    for (node, listed) in list_nodes(api, snapshot).await {
         let hostname = snapshot.hostname(node);
         let Some(listed) = listed else {
             unreachable.push(hostname);
@@ -119,10 +111,26 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
 }
 
 /// The volumes on one node's engine.
-struct NodeVolumes {
-    volumes: Vec<LocalVolume>,
+pub(super) struct NodeVolumes {
+    pub volumes: Vec<LocalVolume>,
     /// The names of the volumes that are bound to the node, and whose data it no longer has.
     lost: Vec<String>,
+}
+
+/// Returns the volumes on the engine of each node, or `None` for one that does not respond.
+pub(super) async fn list_nodes(
+    api: &Api,
+    snapshot: &Snapshot,
+) -> Vec<(NodeId, Option<NodeVolumes>)> {
+    let deadline = Instant::now() + LIST_TIMEOUT;
+    let queries: Vec<_> = snapshot
+        .nodes
+        .iter()
+        .map(|node| async move { (node.id, list_node(api, snapshot, node, deadline).await) })
+        .collect();
+
+    let responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    responses.collect().await
 }
 
 /// Returns the volumes on a node's engine, or `None` if the node does not respond by `deadline`.

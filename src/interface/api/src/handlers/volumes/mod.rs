@@ -3,13 +3,15 @@
 //! A *binding* is the cluster's record of the node that has a volume's data, which keeps the
 //! volume's tasks on that node. A *transfer* moves, imports or exports a volume's data.
 //!
-//! This file has the handlers for transfers. `list` reads the volumes of all nodes, and `release`
-//! removes a binding.
+//! This file has the handlers for transfers. `list` reads the volumes of all nodes, `release`
+//! removes a binding, and `deletion` deletes the data too.
 
+mod deletion;
 pub(crate) mod export;
 mod list;
 mod release;
 
+pub use deletion::{delete, list_deletions, plan_deletion};
 pub use list::{inspect, list};
 pub use release::{release, remove_from_engine};
 

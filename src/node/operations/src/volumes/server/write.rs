@@ -70,6 +70,11 @@ impl Session<'_> {
             return Err(unexpected_message());
         }
 
+        let agent = &self.service.agent;
+        let volume = name.to_owned();
+        let checking = agent.query(move |core| core.query().check_not_being_deleted(&volume));
+        checking.await??;
+
         // A later version of the binding means that the coordinator's hold has ended.
         let version = self.binding(name).await?.map(|view| view.index);
         if version > request.hold {

@@ -18,6 +18,7 @@
 
 mod claims;
 pub(crate) mod hidden;
+mod mounted;
 pub(crate) mod second_writer;
 mod storage;
 mod writers;
