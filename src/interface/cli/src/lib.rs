@@ -141,7 +141,7 @@ enum AnyCommand<L: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Deploy(stack::FolderArgs),
+    Deploy(Box<stack::FolderArgs>),
     #[command(subcommand)]
     Service(services::ServiceCommand),
     #[command(subcommand)]

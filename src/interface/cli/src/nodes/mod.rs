@@ -157,7 +157,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     }
 
     if !ids.is_empty() {
-        tasks::print_tasks(&args.tasks, "node", &ids, client, console).await?;
+        tasks::print_tasks(&args.tasks, tasks::Owners::Nodes(&ids), client, console).await?;
     }
     combine_errors(errors)
 }

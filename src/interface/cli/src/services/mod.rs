@@ -214,9 +214,8 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
         }
     }
 
-    let ids: Vec<String> = found.iter().map(|service| service.id.clone()).collect();
-    if !ids.is_empty() {
-        tasks::print_tasks(&args.tasks, "service", &ids, client, console).await?;
+    if !found.is_empty() {
+        tasks::print_tasks(&args.tasks, tasks::Owners::Services(&found), client, console).await?;
     }
     for service in &found {
         list::print_notes(service, console);

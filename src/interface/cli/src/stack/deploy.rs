@@ -1,7 +1,7 @@
 //! `peer stack deploy`, and the steps that it shares with `peer deploy` and `peer stack diff`.
 
 use super::build::BuildArgs;
-use super::files::{FileArgs, check_environment};
+use super::files::{FileArgs, check_environment, check_forgotten_environment};
 use super::folder::{current_commit, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::manifest_of;
@@ -104,6 +104,10 @@ impl ComposeArgs {
         check_environment(loader, client).await?;
 
         let name = loader.stack_name();
+        if self.files.environment.is_none() && self.files.stack.is_none() {
+            check_forgotten_environment(name, "", client).await?;
+        }
+
         let variables = read_variables(name, client).await?;
         let values = HiddenValues::new(&variables.values);
 

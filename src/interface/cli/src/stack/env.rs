@@ -4,7 +4,7 @@
 //! not known to be a name.
 
 use super::derive::Derivation;
-use super::files::check_environment;
+use super::files::{check_environment, check_forgotten_environment};
 use super::proposal::{MAX_ATTEMPTS, keeps_changing};
 use super::target::{open_folder, parse_environment, parse_stack_name};
 use super::watch::{DEFAULT_TIMEOUT, WatchOptions};
@@ -58,7 +58,12 @@ struct StackFlags {
     #[arg(short, long, value_name = "ENV", value_parser = parse_environment)]
     environment: Option<String>,
     /// Name of the stack [default: that of the project in this folder]
-    #[arg(long, value_name = "STACK", value_parser = parse_stack_name)]
+    #[arg(
+        long,
+        value_name = "STACK",
+        conflicts_with = "environment",
+        value_parser = parse_stack_name
+    )]
     stack: Option<String>,
 }
 
@@ -147,12 +152,20 @@ impl StackFlags {
 
         let loader = open_folder(self.environment.as_deref())?;
         check_environment(&loader, client).await?;
+        if self.environment.is_none() {
+            check_forgotten_environment(loader.stack_name(), "--stack ", client).await?;
+        }
         Ok(loader.stack_name().to_owned())
     }
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.target.name(client).await?;
+    if stack_status(&stack, client).await?.is_none() {
+        let message = format!("the cluster has no stack {stack}");
+        return Err(CliError::new(message).hint("list the stacks with: peer stack ls"));
+    }
+
     let names = read_variables(&stack, client).await?.values.into_keys();
 
     let rows = names.map(|name| Row::new(name.clone(), &["Name"], vec![name]));

@@ -5,6 +5,7 @@ use super::target::{parse_environment, parse_stack_name};
 use crate::client::Client;
 use crate::error::{CliError, combine_errors};
 use clap::Args;
+use peer_api_types::StackStatus;
 use peer_compose::{DefaultFiles, Dialect, LoadError, LoadOptions, Loader};
 use std::path::PathBuf;
 
@@ -82,6 +83,34 @@ pub async fn check_environment(loader: &Loader, client: &Client) -> Result<(), C
     );
     Err(CliError::new(message).hint(format!(
         "correct the name after --environment, or create {missing}; the file may be empty"
+    )))
+}
+
+/// Fails if the cluster has a project's `stack` only as `STACK-ENV`, from the files of `ENV`. Call it
+/// if the command names neither a stack nor an environment. `name_flag` precedes a stack's name.
+pub async fn check_forgotten_environment(
+    stack: &str,
+    name_flag: &str,
+    client: &Client,
+) -> Result<(), CliError> {
+    if stack_status(stack, client).await?.is_some() {
+        return Ok(());
+    }
+
+    let stacks: Vec<StackStatus> = client.get("/peer/stacks").await?;
+    let found = stacks.iter().find_map(|other| {
+        let environment = other.name.strip_prefix(stack)?.strip_prefix('-')?;
+        let files = &other.last_release.as_ref()?.files;
+        let is_its_file = |file: &String| file.split('.').any(|part| part == environment);
+        files.iter().any(is_its_file).then_some(environment)
+    });
+    let Some(environment) = found else {
+        return Ok(());
+    };
+
+    let message = format!("the cluster has the stack {stack}-{environment}, but no stack {stack}");
+    Err(CliError::new(message).hint(format!(
+        "to use it, add: -e {environment}; to create {stack}, add: {name_flag}{stack}"
     )))
 }
 

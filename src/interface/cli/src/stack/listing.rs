@@ -97,8 +97,8 @@ pub async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result
         return Err(no_such_stack(&stack));
     }
 
-    let ids = Vec::from_iter(services.into_values().map(|service| service.id));
-    tasks::print_tasks(&args.tasks, "service", &ids, client, console).await
+    let services = Vec::from_iter(services.into_values());
+    tasks::print_tasks(&args.tasks, tasks::Owners::Services(&services), client, console).await
 }
 
 pub async fn services(

@@ -15,10 +15,11 @@ use peer_api_types::{
 /// Arguments of `peer stack rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Names of the stacks; optional with --environment
+    /// Names of the stacks, unless --environment selects one
     #[arg(
         value_name = "STACK",
         required_unless_present = "environment",
+        conflicts_with = "environment",
         value_parser = parse_stack_name
     )]
     stacks: Vec<String>,

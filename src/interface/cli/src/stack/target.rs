@@ -12,10 +12,11 @@ pub struct StackArg {
     /// Use the stack of this environment of the project in this folder, such as staging
     #[arg(short, long, value_name = "ENV", value_parser = parse_environment)]
     environment: Option<String>,
-    /// Name of the stack; optional with --environment
+    /// Name of the stack, unless --environment selects it
     #[arg(
         value_name = "STACK",
         required_unless_present = "environment",
+        conflicts_with = "environment",
         value_parser = parse_stack_name
     )]
     stack: Option<String>,

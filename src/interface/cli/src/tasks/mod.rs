@@ -50,16 +50,28 @@ const FIELDS: [&str; 8] = [
 /// Width of the error column. Docker's limit of 30 cuts off most errors before the cause.
 const MAX_ERROR_CHARS: usize = 50;
 
-/// Prints the tasks of the services or nodes in `ids`. `filter_key` is "service" or "node".
+/// Whose tasks a command lists.
+#[derive(Clone, Copy)]
+pub enum Owners<'a> {
+    Services(&'a [Service]),
+    /// The ids of nodes.
+    Nodes(&'a [String]),
+}
+
+/// Prints the tasks of some services or nodes.
 pub async fn print_tasks(
     args: &TaskArgs,
-    filter_key: &str,
-    ids: &[String],
+    owners: Owners<'_>,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    let (filter_key, ids) = match owners {
+        Owners::Services(all) => ("service", Vec::from_iter(all.iter().map(|it| &it.id))),
+        Owners::Nodes(ids) => ("node", Vec::from_iter(ids)),
+    };
+
     let mut pairs = args.list.filter.clone();
-    pairs.extend(ids.iter().map(|id| (filter_key.to_owned(), id.clone())));
+    pairs.extend(ids.iter().map(|&id| (filter_key.to_owned(), id.clone())));
     let filters = listing::encode_filters(&pairs).unwrap_or_default();
     let tasks: Vec<Task> = client
         .get(&with_query("/tasks", &[("filters", &filters)]))
@@ -69,7 +81,10 @@ pub async fn print_tasks(
     let mut services: Vec<Service> = Vec::new();
     let mut nodes: Vec<Node> = Vec::new();
     if !args.no_resolve {
-        services = client.get("/services").await?;
+        services = match owners {
+            Owners::Services(services) => services.to_vec(),
+            Owners::Nodes(_) => client.get("/services").await?,
+        };
         nodes = client.get("/nodes").await?;
     }
 
@@ -83,9 +98,11 @@ pub async fn print_tasks(
     listing::print_rows(&args.list.output, &HEADER, rows, console)?;
 
     // No task shows that a node cannot open a port of the routing mesh.
-    for service in services.iter().filter(|service| ids.contains(&service.id)) {
-        for warning in crate::ports::blocked_port_warnings(service, &nodes) {
-            console.warn(&warning);
+    if let Owners::Services(_) = owners {
+        for service in &services {
+            for warning in crate::ports::blocked_port_warnings(service, &nodes) {
+                console.warn(&warning);
+            }
         }
     }
     Ok(())
