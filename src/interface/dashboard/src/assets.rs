@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = embed![
     "js/views/logs.js",
     "js/views/networks.js",
     "js/views/node.js",
+    "js/views/releases.js",
     "js/views/rollout.js",
     "js/views/routes.js",
     "js/views/runs.js",

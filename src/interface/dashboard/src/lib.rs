@@ -11,7 +11,7 @@
 //!
 //! - `auth` enforces these rules.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`,
-//!   `routes` and `usage` serve data on demand, and `actions` applies changes.
+//!   `routes`, `stacks` and `usage` serve data on demand, and `actions` applies changes.
 //! - `metrics` serves Prometheus metrics. It shares `address_use` with `snapshot`.
 //! - [`node_stats`] reads resource usage and reachability from any node.
 
@@ -32,6 +32,7 @@ pub mod node_stats;
 mod routes;
 mod runs;
 mod snapshot;
+mod stacks;
 mod stream;
 mod usage;
 
@@ -216,6 +217,8 @@ fn routes(state: Arc<DashboardState>) -> Router {
         .route("/network/{node}", get(details::network))
         .route("/routes", get(routes::list))
         .route("/routes/dns", get(routes::dns))
+        .route("/stacks", get(stacks::list))
+        .route("/stacks/{name}", get(stacks::inspect))
         .layer(middleware::from_fn_with_state(
             state.clone(),
             restrict_worker,

@@ -6,6 +6,7 @@ mod accessibility;
 mod backups;
 mod fake_agent;
 mod rollout;
+mod stacks;
 
 use super::client::dashboard_link;
 use super::webdriver::Browser;

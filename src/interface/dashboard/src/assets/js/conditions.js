@@ -7,7 +7,7 @@ import { status } from "./status.js";
 
 const MAX_BANNERS = 10;
 
-/** Returns the conditions of the node, service, volume or network `name`. */
+/** Returns the conditions of the node, stack, service, volume or network `name`. */
 export const conditionsOf = (kind, name) =>
   model.cluster.conditions.filter(({ Subject }) => Subject.Kind === kind && Subject.Name === name);
 

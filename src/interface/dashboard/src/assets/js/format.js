@@ -42,6 +42,9 @@ const formatDate = new Intl.DateTimeFormat(undefined, { dateStyle: "medium" }).f
 export const formatTime = (ms) =>
   new Date(ms).toDateString() === new Date().toDateString() ? formatClock(ms) : `${formatDate(ms)} ${formatClock(ms)}`;
 
+/** Like `formatTime`, for a time in RFC 3339 format. An empty text stays empty. */
+export const formatTimestamp = (text) => text && formatTime(Date.parse(text));
+
 /** Quotes an argument for a POSIX shell. */
 export const shellQuote = (argument) =>
   /^[\w@%+=:,./-]+$/.test(argument) ? argument : "'" + argument.replaceAll("'", "'\\''") + "'";

@@ -14,7 +14,7 @@ import {
   tag,
 } from "../components.js";
 import { h } from "../dom.js";
-import { capitalize, formatTime } from "../format.js";
+import { capitalize, formatTimestamp } from "../format.js";
 import { status } from "../status.js";
 
 const POLL_INTERVAL_MS = 2000;
@@ -45,8 +45,6 @@ export function routesView() {
     data && card({ part: "certificates", title: "Certificates" }, certificatesTable(data.certificates)),
   ];
 }
-
-const time = (text) => text && formatTime(Date.parse(text));
 
 function state(item) {
   const tone = TONES[item.State] ?? "bad";
@@ -81,8 +79,8 @@ function certificatesTable(certificates) {
     Name: (certificate) => h("b", certificate.Name),
     Hosts: (certificate) => inline(certificate.Hosts.map(tag)),
     Source: (certificate) => certificate.Source,
-    Expires: (certificate) => time(certificate.NotAfter),
-    "Next attempt": (certificate) => time(certificate.NextAttempt),
+    Expires: (certificate) => formatTimestamp(certificate.NotAfter),
+    "Next attempt": (certificate) => formatTimestamp(certificate.NextAttempt),
     State: state,
   };
   const key = (certificate) => `${certificate.Source} ${certificate.Name}`;

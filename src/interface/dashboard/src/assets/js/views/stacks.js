@@ -1,31 +1,42 @@
 // The list of stacks, and the view of one stack. A stack is the services and networks that have its label.
+// The agent reports its state and its releases.
 
+import { poll } from "../api.js";
 import {
   badge,
+  banner,
   card,
   emptyState,
   figures,
   href,
+  inline,
+  loading,
   notFound,
   pageHeader,
+  properties,
   serviceLink,
   stackLink,
   statusText,
 } from "../components.js";
+import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
-import { compareNames, formatCount, plural, sortedByName, sum } from "../format.js";
+import { capitalize, formatCount, formatTimestamp, plural, sortedByName, sum } from "../format.js";
 import { model } from "../model.js";
 import { serviceStatus, status } from "../status.js";
 import { tasksFigure } from "./cluster.js";
 import { networksTable } from "./networks.js";
+import { releasesCard, releaseText } from "./releases.js";
 import { servicesTable } from "./service.js";
 import { volumesTable } from "./volumes.js";
 
 const PARENT = ["Stacks", href("stacks")];
 // The stack's own view lists all services.
 const MAX_SERVICES = 8;
+const POLL_INTERVAL_MS = 2000;
 
-function findStack(name) {
+const STATE_TONES = { deploying: "busy", running: "good", degraded: "warn" };
+
+function findMembers(name) {
   const services = sortedByName([...model.service.values()].filter((service) => service.stack === name));
   const isUsed = (network) =>
     network.stack === name || services.some((service) => service.networks.includes(network.id));
@@ -33,23 +44,30 @@ function findStack(name) {
   const volume = (name) =>
     model.volume.get(name) ?? { name, services: services.filter((s) => s.volumes.includes(name)).map((s) => s.name) };
   return {
-    name,
     services,
     networks: sortedByName([...model.network.values()].filter(isUsed)),
     volumes: sortedByName([...new Set(services.flatMap((service) => service.volumes))].map(volume)),
   };
 }
 
-function stackStatus({ services }) {
-  const tones = services.map((service) => serviceStatus(service).tone);
-  if (tones.includes("bad") || tones.includes("warn")) return status("warn", "Needs attention");
-  if (tones.includes("busy")) return status("busy", "In progress");
-  return tones.includes("good") ? status("good", "Healthy") : status("quiet", "Idle");
+const stateBadge = (stack) => stack && badge(status(STATE_TONES[stack.State] ?? "quiet", capitalize(stack.State)));
+
+const loadFailure = (error) => error && banner(status("bad", "Cannot load the stacks", "warning"), capitalize(error));
+
+// An address with a wildcard names no site that a browser could open.
+const urlLink = (url) => (/^https?:\/\/[^*]+$/.test(url) ? h("a", { href: url }, url) : h("span", url));
+
+function detailsOf(stack) {
+  const pairs = [
+    ["Last release", releaseText(stack.LastRelease)],
+    ["Expires", formatTimestamp(stack.Expires)],
+    ["URLs", inline(stack.URLs.map(urlLink))],
+  ];
+  return pairs.some(([, value]) => value) && properties(pairs);
 }
 
 export function stacksView() {
-  const names = new Set([...model.service.values(), ...model.network.values()].map((object) => object.stack));
-  const stacks = [...names].filter(Boolean).sort(compareNames).map(findStack);
+  const { data: stacks, error } = poll("/stacks", POLL_INTERVAL_MS);
   const empty = {
     icon: "stack",
     title: "No stacks yet",
@@ -58,12 +76,16 @@ export function stacksView() {
   };
   return [
     pageHeader({ title: "Stacks" }),
-    stacks.length ? h("div.stacks", stacks.map(stackCard)) : card({ part: "empty" }, emptyState(empty)),
+    loadFailure(error),
+    !stacks && !error && loading(),
+    stacks?.length > 0 && h("div.stacks", stacks.map(stackCard)),
+    stacks?.length === 0 && card({ part: "empty" }, emptyState(empty)),
   ];
 }
 
 function stackCard(stack) {
-  const { name, services, networks, volumes } = stack;
+  const name = stack.Name;
+  const { services, networks, volumes } = findMembers(name);
   const item = (service) =>
     h(
       "li",
@@ -78,19 +100,27 @@ function stackCard(stack) {
     plural(volumes.length, "volume"),
   ];
   return card(
-    { part: `stack ${name}`, title: stackLink(name), aside: badge(stackStatus(stack)) },
+    { part: `stack ${name}`, title: stackLink(name), aside: stateBadge(stack) },
+    detailsOf(stack),
     h("ul.stack-services", services.slice(0, MAX_SERVICES).map(item)),
     h("p.card-footer", counts.join(" · ")),
   );
 }
 
 export function stackView(name) {
-  const stack = findStack(name);
-  const { services, networks, volumes } = stack;
-  if (!services.length && !networks.length) return notFound("Stack", name, PARENT);
+  const { data, error } = poll(`/stacks/${encodeURIComponent(name)}`, POLL_INTERVAL_MS);
+  if (!data) return [pageHeader({ title: name, parent: PARENT }), loadFailure(error) || loading()];
+
+  const { stack, releases } = data;
+  const { services, networks, volumes } = findMembers(name);
+  if (!stack && !networks.length) return notFound("Stack", name, PARENT);
+
+  const details = stack && detailsOf(stack);
   const ports = sum(services, (service) => service.ports.length);
   return [
-    pageHeader({ title: name, parent: PARENT, badges: [badge(stackStatus(stack))] }),
+    pageHeader({ title: name, parent: PARENT, badges: [stateBadge(stack)] }),
+    loadFailure(error),
+    conditionBanners(conditionsOf("stack", name)),
     figures([
       tasksFigure(services),
       { label: "Services", value: formatCount(services.length), detail: plural(ports, "published port") },
@@ -105,7 +135,9 @@ export function stackView(name) {
         detail: `${volumes.filter((v) => v.node).length} bound to a node`,
       },
     ]),
+    details && card({ part: "about", title: "Details" }, details),
     card({ part: "services", title: "Services" }, servicesTable(services, { empty: { text: "No services." } })),
+    releasesCard(releases),
     card({ part: "networks", title: "Networks" }, networksTable(networks, { showsStack: false })),
     card({ part: "volumes", title: "Volumes" }, volumesTable(volumes, { text: "No volumes." })),
   ];
