@@ -283,7 +283,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         |from, to| age::encrypt(&key.to_public(), plaintext.replace(from, to).as_bytes()).unwrap();
     fs::write(
         dir.join("later.age"),
-        changed(r#""version":1"#, r#""version":2"#),
+        changed(r#""version":1"#, r#""version":99"#),
     )
     .unwrap();
     fs::write(dir.join("invalid.age"), changed("password", "../x")).unwrap();

@@ -12,10 +12,12 @@
 
 mod cluster_backup;
 mod data_dir;
+mod deletion;
 mod https;
 mod messages;
 mod records;
 mod schema;
+mod stacks;
 
 use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};

@@ -666,6 +666,8 @@ fn every_record_kind_matches_golden_bytes() {
         key_samples(),
         super::https::samples(),
         super::cluster_backup::samples(),
+        super::deletion::samples(),
+        super::stacks::samples(),
     ]
     .concat();
 

@@ -21,6 +21,7 @@ use peer_model::services::progress::RolloutVerdict;
 use peer_model::services::rebalance::RebalancePolicy;
 use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{Consistency, Protocol, PublishMode};
+use peer_model::stacks;
 use peer_model::tasks::{DesiredState, Slot, TaskPhase};
 use peer_model::trust::Role;
 use peer_model::trust::access::ClientRole;
@@ -85,12 +86,20 @@ fn trace() -> Registry {
         Slot,
         peer_model::services::JobSlot,
         RolloutVerdict,
+        peer_model::deletion::Data,
         RunCause,
         RunOutcome,
         Target,
         Consistency,
         Job,
         TaskPhase,
+        stacks::Section,
+        stacks::Cause,
+        stacks::Outcome,
+        stacks::Phase,
+        stacks::SpecSource,
+        stacks::StepState,
+        stacks::Verb,
         Value
     );
 
@@ -128,6 +137,10 @@ fn trace_commands() -> Registry {
         https::AcmeReport,
         backups::RepositoryRequest,
         alerts::AlertRequest,
+        peer_model::deletion::DeletionRequest,
+        stacks::Section,
+        stacks::Basis,
+        stacks::StackAction,
         io::VolumeChange,
         io::ContainerAccess,
         io::BarrierKind,
@@ -147,10 +160,12 @@ fn trace_commands() -> Registry {
         https::TlsError,
         io::AdmissionError,
         io::CanaryError,
+        io::DeletionError,
         io::EdgeError,
         io::QueueError,
         io::RepositoryError,
         io::RunError,
+        io::StackError,
         io::RequestError,
         io::WriteReceipt
     );

@@ -77,6 +77,8 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
         "/network/ID",
         "/routes",
         "/routes/dns",
+        "/stacks",
+        "/stacks/ID",
         "/canary/ID",
         "/usage/nodes/ID",
     ] {

@@ -48,7 +48,8 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
     let services = store
         .listed_services()
         .map(|service| capture_service(service, cluster, now))
-        .collect::<Result<_, _>>()?;
+        .collect::<Result<Vec<_>, _>>()?;
+    let stacks = crate::stacks::backup::capture(&services, cluster, now)?;
     let volumes = store
         .volumes()
         .map(|binding| (binding.name.clone(), binding.node))
@@ -92,6 +93,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         repositories,
         receivers,
         last_backups,
+        stacks,
     })
 }
 

@@ -417,8 +417,8 @@ fn report_variables(context: &Context<'_>, report: &mut LoadReport) {
     let cluster = variables.used_from_cluster();
 
     // These two only locate the paths of the files.
-    let is_reported = |name: &String| !matches!(name.as_str(), "HOME" | "PWD");
-    let from_process = process.keys().cloned().filter(is_reported);
+    let is_reported = |name: &&String| !matches!(name.as_str(), "HOME" | "PWD");
+    let from_process = process.keys().filter(is_reported).cloned();
     let (overriding, from_process): (Vec<String>, Vec<String>) =
         from_process.partition(|name| cluster.contains_key(name));
     let from_cluster = cluster.keys().filter(|name| !process.contains_key(*name));

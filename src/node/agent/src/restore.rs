@@ -76,10 +76,8 @@ impl Restore {
         };
 
         // New revisions must get later timestamps than the restored ones.
-        let ahead_ms = backup
-            .created
-            .0
-            .saturating_sub(peer_io_util::clock::wall().0);
+        let now = peer_io_util::clock::wall();
+        let ahead_ms = backup.created.0.saturating_sub(now.0);
         if ahead_ms > MAX_CLOCK_DRIFT.as_millis() as u64 {
             let reason = format!(
                 "the backup is from the future ({})",
@@ -91,7 +89,7 @@ impl Restore {
         backup.network_settings = network.apply_to(backup.network_settings)?;
         let cluster = backup.cluster;
         let summary = format!("{} from {}", backup.summary(), backup.created.rfc3339());
-        let values = peer_core::restored_values(backup)
+        let values = peer_core::restored_values(backup, now)
             .map_err(|e| error(e.to_string(), "use another backup"))?;
 
         Ok(Self {

@@ -17,9 +17,9 @@ use std::io::{Read, Write};
 
 /// The value of the field `format`.
 const FORMAT: &str = "peer backup";
-/// The version of the plaintext. It increases when older releases would restore a file
+/// The latest version of the plaintext. It increases when older releases would restore a file
 /// incompletely.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// The binary logarithm of scrypt's cost. It is the `age` tool's value, and needs 256 MiB.
 const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted from a file. It needs 1 GiB.
@@ -70,7 +70,7 @@ pub enum BackupError {
     },
     /// A later release has written the file with this version.
     #[error(
-        "the backup has version {0}, but this release reads only version {VERSION}: upgrade peer"
+        "the backup has version {0}, but this release reads only up to {VERSION}: upgrade peer"
     )]
     UnsupportedVersion(u32),
     /// The encryption failed.
@@ -212,10 +212,15 @@ pub fn decrypt(file: &[u8], key: &DecryptionKey) -> Result<Backup, BackupError> 
 pub fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
     let payload = Payload {
         format: FORMAT.to_owned(),
-        version: VERSION,
+        version: lowest_version(backup),
         backup,
     };
     serde_json::to_vec(&payload).map_err(encryption_error)
+}
+
+/// Returns the first version that has all parts of `backup`, so that older releases can restore it.
+fn lowest_version(backup: &Backup) -> u32 {
+    if backup.stacks.is_empty() { 1 } else { 2 }
 }
 
 /// Reverses [`encode`].
@@ -232,7 +237,7 @@ pub fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
     if header.format != FORMAT {
         return Err(BackupError::Malformed { line: 1, column: 1 });
     }
-    if header.version != VERSION {
+    if !(1..=VERSION).contains(&header.version) {
         return Err(BackupError::UnsupportedVersion(header.version));
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the file format.
 
+mod stacks;
+
 use super::*;
 use peer_model::audit::Actor;
 use peer_model::cluster_backup::{
@@ -109,6 +111,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         repositories: Vec::new(),
         receivers: Vec::new(),
         last_backups: Vec::new(),
+        stacks: Vec::new(),
     }
 }
 
@@ -212,8 +215,8 @@ fn truncated_or_changed_file_is_rejected() {
 
 #[test]
 fn later_version_and_other_content_are_rejected_without_quoting_them() {
-    let later = br#"{"format":"peer backup","version":2,"backup":{"new":1}}"#;
-    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(2)));
+    let later = br#"{"format":"peer backup","version":3,"backup":{"new":1}}"#;
+    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(3)));
     for plaintext in [
         "s3cret",
         r#"{"format":"peer backup","version":1,"backup":"s3cret"}"#,

@@ -88,6 +88,11 @@ impl Subject {
         Self::new(SubjectKind::Service, name)
     }
 
+    /// Returns the stack with this name.
+    pub fn stack(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Stack, name)
+    }
+
     /// Returns the volume with this name.
     pub fn volume(name: impl Into<String>) -> Self {
         Self::new(SubjectKind::Volume, name)
@@ -144,6 +149,8 @@ string_enum! {
         Volume = "volume",
         /// A service.
         Service = "service",
+        /// A stack.
+        Stack = "stack",
         /// A certificate for routes.
         Certificate = "certificate",
         /// A restic repository.
@@ -278,6 +285,10 @@ string_enum! {
         /// Two services run the same program on one volume, and neither has
         /// `peer.volume.shared=true`. Severity: warning.
         VolumeShared = "volume-shared",
+        /// A node has not deleted its copy of a removed volume or image, because it is down, its
+        /// engine refuses, or it has taken more than `deletion::conditions::DELETION_GRACE`.
+        /// Severity: warning.
+        DeletionPending = "deletion-pending",
 
         // Backups and alerts.
         /// The cluster has a repository, and a full node has no restic that is new enough.
@@ -367,6 +378,10 @@ string_enum! {
         /// failure or after `conditions::DEPLOY_GRACE` without converging. It ends with the next
         /// change of the service. Severity: warning.
         RolledBack = "rolled-back",
+        /// A stack's release has failed or was overridden, and services still have its changes. It
+        /// ends when a later release succeeds. The failed service's own condition replaces it, if no
+        /// other service has kept an update. Severity: warning.
+        ReleaseIncomplete = "release-incomplete",
         /// A canary release waits for an operator, or is held for lack of requests. Severity:
         /// warning.
         CanaryWaiting = "canary-waiting",

@@ -21,10 +21,11 @@ pub const DISK_FAILING: &str = "PeerDiskFailing";
 pub const NODE_DOWN: &str = "PeerNodeDown";
 
 /// The warnings that are alerts. The others are advice, or describe work that ends by itself.
-const ALERTING_WARNINGS: [ConditionKind; 8] = [
+const ALERTING_WARNINGS: [ConditionKind; 9] = [
     ConditionKind::NoLeader,
     ConditionKind::DataDiskLow,
     ConditionKind::RolledBack,
+    ConditionKind::ReleaseIncomplete,
     ConditionKind::RunsMissed,
     ConditionKind::CertificateExpiring,
     ConditionKind::CertificateOrderFailed,

@@ -21,6 +21,7 @@ use crate::record::{RevisionId, SwarmSettings};
 use crate::secrets::ObjectKind;
 use crate::services::Service;
 use crate::services::rebalance::RebalancePolicy;
+use crate::stacks::{Release, Stack};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -66,6 +67,9 @@ pub struct Backup {
     /// The latest successful backup of each volume, and of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_backups: Vec<(Target, BackupSuccess)>,
+    /// The stacks that have releases or variables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stacks: Vec<BackupStack>,
 }
 
 impl Backup {
@@ -174,6 +178,24 @@ pub struct BackupRevision {
     pub created: WallTime,
     /// The client that created the revision.
     pub author: Option<Actor>,
+}
+
+/// A stack and its history. Each sealed field holds its plaintext.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStack {
+    /// The variables and the lifetime.
+    pub stack: Stack,
+    /// The releases, oldest first.
+    pub releases: Vec<BackupRelease>,
+}
+
+/// One entry of a stack's history.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRelease {
+    /// The release. It has ended.
+    pub release: Release,
+    /// Its manifest as JSON, or an empty string if it has none.
+    pub manifest: String,
 }
 
 /// The settings of a node of the cluster that a backup was made from.

@@ -4,6 +4,7 @@
 //! are in plaintext until the *founder*, the node that creates the cluster, *seals* them: it
 //! encrypts them under the new cluster key.
 
+use crate::stacks;
 use peer_model::backups::BackupStatus;
 use peer_model::cluster_backup::{Backup, BackupIngress, BackupObject, BackupService, BackupTls};
 use peer_model::https::KeyGenerations;
@@ -14,6 +15,7 @@ use peer_model::services::Revision;
 use peer_model::time::WallTime;
 use peer_model::trust::sealed::Sealed;
 use peer_model::volumes::VolumeBinding;
+use peer_model::wire::version::Feature;
 use peer_model::{limits, spec};
 
 /// The room in a record for the overhead of sealing.
@@ -24,12 +26,13 @@ const SEALING_MARGIN_BYTES: usize = 1_024;
 #[error("the backup contains an invalid {0}")]
 pub struct InvalidBackup(String);
 
-/// Returns the plaintext records for [`crate::io::FirstBoot::initial_values`].
+/// Returns the plaintext records for [`crate::io::FirstBoot::initial_values`]. `now` is the
+/// time of the restore.
 ///
 /// # Errors
 ///
 /// Fails if the backup contains something that no cluster could have stored.
-pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBackup> {
+pub fn restored_values(backup: Backup, now: WallTime) -> Result<Vec<(Key, Value)>, InvalidBackup> {
     let cluster = backup.cluster;
     let task_history = backup.task_history.min(limits::MAX_TASK_HISTORY as u32);
     let mut values = vec![
@@ -69,6 +72,12 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     for service in backup.services {
         restore_service(service, cluster, &mut values)?;
     }
+    for saved in backup.stacks {
+        if !stacks::backup::is_consistent(&saved) {
+            return Err(InvalidBackup(format!("stack {:?}", saved.stack.name)));
+        }
+        values.extend(stacks::backup::restored_values(saved, now));
+    }
     for (id, node) in backup.nodes {
         values.push((Key::FormerNode(id), Value::FormerNode(node)));
     }
@@ -106,6 +115,12 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         if !is_storable(key, value) {
             return Err(InvalidBackup(format!("record ({key:?})")));
         }
+    }
+
+    // An agent that cannot read one of the records must not join the new cluster.
+    let versions = values.iter().map(|(_, value)| value.feature().since);
+    if let Some(version) = versions.max().filter(|it| *it > Feature::BASE.since) {
+        values.push((Key::MinProtocol(version), Value::MinProtocol(())));
     }
     Ok(values)
 }

@@ -40,12 +40,14 @@ impl Query<'_> {
         crate::networks::conditions::collect(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
         crate::volumes::conditions::collect(self, &mut conditions);
+        crate::deletion::conditions::collect(self, &mut conditions);
         // This must follow the nodes and the volumes, because it extends their advice.
         crate::backups::conditions::collect(self, &mut conditions);
         crate::services::conditions::collect(self, &mut conditions);
         crate::jobs::conditions::collect(self, &mut conditions);
         crate::https::conditions::routes::collect(self, &mut conditions);
         crate::ports::conditions::collect(self, &mut conditions);
+        crate::stacks::conditions::collect(self, &mut conditions);
         finish(conditions)
     }
 

@@ -62,8 +62,8 @@ pub enum StackError {
     },
     /// A deploy would put a lifetime on the stack with this name.
     #[error(
-        "stack {0} already has services or volumes and no lifetime, so --ttl would delete them: \
-         choose another name for the preview"
+        "stack {0} already has services, volumes or variables and no lifetime, so --ttl would \
+         delete them: choose another name for the preview"
     )]
     NoPreview(String),
     /// A rollback has nothing to do.

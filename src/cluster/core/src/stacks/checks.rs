@@ -3,11 +3,13 @@
 //!
 //! A deployed service is *obsolete* if the files no longer contain it.
 
-use super::Refusal;
+use super::draft::Draft;
 use super::order::{Obstacles, Transition, describe_port, fixed_ports};
-use crate::cluster::StoreExt;
+use super::{Deployed, Refusal};
+use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Warning, WarningCode};
-use peer_model::spec::{PublishMode, SHARED_LABEL, ServiceSpec, SpecError};
+use peer_model::spec::{PRE_START_LABEL, PublishMode, SHARED_LABEL, ServiceSpec, SpecError};
+use peer_model::stacks::{Outcome, Phase, Release};
 use peer_store::Store;
 use std::collections::BTreeMap;
 
@@ -32,6 +34,46 @@ pub fn check_distinct_routes(transitions: &[Transition<'_>]) -> Result<(), Refus
         }
     }
     Ok(())
+}
+
+/// Returns a service of `draft` whose pre-start hook is not known to have succeeded for `release`,
+/// which has deployed the same files.
+pub fn unconfirmed_hook<'a>(
+    release: &Release,
+    draft: &'a Draft,
+    cluster: &ClusterState,
+) -> Option<&'a str> {
+    // Only this outcome follows a wait for all hooks.
+    if release.phase == Phase::Ended(Outcome::Succeeded) {
+        return None;
+    }
+
+    let services = draft.manifest.services.iter();
+    let with_hook = services.filter(|service| service.spec.label(PRE_START_LABEL).is_some());
+    let mut names = with_hook.map(|service| service.name());
+    names.find(|name| !has_passed_hook(name, release, cluster))
+}
+
+/// Returns true if the revision that `release` has selected for a service is kept, and waits for no
+/// hook.
+fn has_passed_hook(name: &str, release: &Release, cluster: &ClusterState) -> bool {
+    let step = release.steps.iter().find(|step| step.name == name);
+    let Some(revision) = step.and_then(|step| step.state.revision()) else {
+        return false;
+    };
+    let Some(Deployed { service, .. }) = Deployed::find(name, cluster) else {
+        return false;
+    };
+
+    let store = &cluster.store;
+    if store.revision(service.id, revision).is_none()
+        || service.is_revision_of_predecessor(revision)
+    {
+        return false;
+    }
+
+    let blocked = store.blocked_revisions(service);
+    blocked.iter().all(|entry| entry.revision != revision)
 }
 
 /// Fails if the new service `new` is an `obsolete` one under another name, and would start without

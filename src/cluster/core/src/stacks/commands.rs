@@ -1,10 +1,11 @@
 //! Validation of the requests that submit or cancel a release, and that set variables.
 
+use super::data::last_left_volume;
 use super::draft::Draft;
 use super::history::{self, History};
 use super::storage::{self, stack_record};
 use super::trial::Trial;
-use super::{Deployed, plan, removal, undo};
+use super::{Deployed, checks, plan, removal, undo};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::printable;
 use crate::command::definition::{Action, Context, Definition};
@@ -218,7 +219,7 @@ impl Accepted {
             Basis::Variables { files_of, values } => {
                 accepted.change_variables(*files_of, values, cluster)?;
             }
-            Basis::Rollback(number) => accepted.return_to(*number, cluster)?,
+            Basis::Rollback(number) => accepted.return_to(*number, draft, cluster)?,
         }
         Ok(accepted)
     }
@@ -239,7 +240,13 @@ impl Accepted {
         let has_services = !Deployed::in_stack(name, cluster).is_empty();
         let latest = latest.or(history.in_force().filter(|_| has_services));
 
-        let known = latest.map_or(&[][..], |release| &release.provenance.files);
+        // The volumes of a removed stack still have the data of those files.
+        let left = || last_left_volume(name, &cluster.store).map(|volume| &volume.files);
+        let known = latest
+            .map(|release| &release.provenance.files)
+            .or_else(left);
+
+        let known = known.map_or(&[][..], Vec::as_slice);
         if !is_forced && !known.is_empty() && known != files {
             return Err(StackError::OtherFiles {
                 stack: name.clone(),
@@ -276,7 +283,9 @@ impl Accepted {
             return Ok(());
         };
 
-        if !is_preview && has_services_or_data(name, draft, cluster) {
+        // Variables that were set before the first deploy are the preview's own.
+        let has_used_variables = self.stack.variables.is_some() && self.release.number > 1;
+        if !is_preview && (has_used_variables || has_services_or_data(name, draft, cluster)) {
             return Err(StackError::NoPreview(name.clone()));
         }
 
@@ -315,7 +324,12 @@ impl Accepted {
     }
 
     /// Makes the release a rollback to the one with this number.
-    fn return_to(&mut self, number: u64, cluster: &ClusterState) -> Result<(), StackError> {
+    fn return_to(
+        &mut self,
+        number: u64,
+        draft: &Draft,
+        cluster: &ClusterState,
+    ) -> Result<(), StackError> {
         let stack = self.stack.name.clone();
         let Some(target) = cluster.store.release(&stack, number) else {
             return Err(StackError::NoRelease { stack, number });
@@ -324,6 +338,15 @@ impl Accepted {
         // A rollback runs no hook, so the hooks of its target must have run.
         if !target.has_succeeded() {
             return Err(StackError::NotSucceeded { stack, number });
+        }
+
+        let source = History::of(&stack, &cluster.store).files_of(target);
+        if let Some(service) = checks::unconfirmed_hook(source.unwrap_or(target), draft, cluster) {
+            return Err(StackError::Refused(format!(
+                "the pre-start hook of {service} is not known to have succeeded in release \
+                 {number}, and a rollback runs no hook: deploy those files again, or choose \
+                 another release from `peer stack history {stack}`"
+            )));
         }
 
         self.release.cause = Cause::RollbackTo(number);
@@ -405,6 +428,10 @@ fn has_services_or_data(name: &str, draft: &Draft, cluster: &ClusterState) -> bo
         return true;
     }
     if !Deployed::in_stack(name, cluster).is_empty() {
+        return true;
+    }
+
+    if last_left_volume(name, &cluster.store).is_some() {
         return true;
     }
 

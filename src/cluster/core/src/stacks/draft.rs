@@ -8,7 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{Manifest, ManifestObject};
 use peer_model::limits::{MAX_RELEASE_BYTES, MAX_STACK_OBJECTS, MAX_STACK_SERVICES};
-use peer_model::stacks::{PartId, PlainPart, Section, StackAction, StackRequest, Submission};
+use peer_model::stacks::{
+    PartId, PlainPart, ReleaseId, Section, StackAction, StackRequest, Submission,
+};
 use peer_model::wire::codec;
 use serde_bytes::ByteBuf;
 
@@ -47,18 +49,8 @@ impl Draft {
         let contents = codec::encode(&self.contents);
         check_size(manifest.len() + contents.len())?;
 
-        let mut parts = Vec::new();
-        for (section, bytes) in [(Section::Manifest, manifest), (Section::Contents, contents)] {
-            for (index, chunk) in (0..).zip(bytes.chunks(PART_BYTES)) {
-                let id = PartId {
-                    release: submission.id,
-                    section,
-                    index,
-                };
-                let bytes = chunk.to_vec();
-                parts.push(PlainPart { id, bytes });
-            }
-        }
+        let mut parts = split_section(submission.id, Section::Manifest, &manifest);
+        parts.extend(split_section(submission.id, Section::Contents, &contents));
 
         // Each section has at least one part, so a small release is a single request.
         let part_count = parts.len() as u32;
@@ -92,6 +84,21 @@ impl Draft {
         check_counts(&manifest)?;
         Ok(Self { manifest, contents })
     }
+}
+
+/// Returns the parts in which a section of a release is stored.
+pub(super) fn split_section(release: ReleaseId, section: Section, bytes: &[u8]) -> Vec<PlainPart> {
+    let mut parts = Vec::new();
+    for (index, chunk) in (0..).zip(bytes.chunks(PART_BYTES)) {
+        let id = PartId {
+            release,
+            section,
+            index,
+        };
+        let bytes = chunk.to_vec();
+        parts.push(PlainPart { id, bytes });
+    }
+    parts
 }
 
 pub(super) fn decode_manifest(bytes: &[u8]) -> Result<Manifest, StackError> {

@@ -62,16 +62,21 @@ impl<'a> History<'a> {
         self.store.release(&release.stack, release.files_of?)
     }
 
-    /// Returns the deletions that make room for one more release. They spare the release that the
-    /// stack runs, and the last successful one, however many releases have failed since.
-    pub fn trim(&self) -> Changes {
+    /// Returns true for an active release, the one that the stack runs, and the last successful
+    /// one, however many releases have failed since.
+    pub fn is_needed(&self, release: &Release) -> bool {
         let last_success = self.newest_first().find(|release| release.has_succeeded());
-        let spared = [self.in_force(), self.current_files(), last_success];
-        let spared = spared.map(|release| release.map(|release| release.number));
+        let needed = [self.in_force(), self.current_files(), last_success];
 
+        let mut numbers = needed.into_iter().flatten().map(|it| it.number);
+        release.is_active() || numbers.any(|number| number == release.number)
+    }
+
+    /// Returns the deletions that make room for one more release.
+    pub fn trim(&self) -> Changes {
         self.newest_first()
             .skip(MAX_RELEASES - 1)
-            .filter(|release| !release.is_active() && !spared.contains(&Some(release.number)))
+            .filter(|release| !self.is_needed(release))
             .flat_map(|release| delete(release, self.store))
             .collect()
     }

@@ -9,11 +9,13 @@
 //! |---|---|
 //! | [`draft`], [`storage`] | A manifest on its way to the leader, and its sealed records |
 //! | [`commands`], [`undo`], [`removal`] | The requests of operators |
+//! | [`data`] | Which volumes and pushed images belong to a stack |
 //! | [`history`] | Which release is running, and which one has the stack's current files |
 //! | [`plan`], [`checks`], [`order`] | The validation of a release, and the order of its services |
 //! | [`trial`], [`writer`] | The changes of a release, both for its validation and for real |
 //! | [`controller`], [`runner`] | The progress of the running releases |
-//! | [`queries`] | The state that clients read |
+//! | [`queries`], [`conditions`] | The state that clients read |
+//! | [`backup`] | The stacks in the cluster's backup |
 //!
 //! # Invariants
 //!
@@ -23,9 +25,12 @@
 //! - A release succeeds only if each of its services has converged, and still has the release's
 //!   spec, apart from its number of replicas and rotated secrets.
 
+pub(crate) mod backup;
 mod checks;
 pub(crate) mod commands;
+pub(crate) mod conditions;
 pub(crate) mod controller;
+mod data;
 pub mod draft;
 mod history;
 mod order;
@@ -37,6 +42,8 @@ mod storage;
 mod trial;
 mod undo;
 mod writer;
+
+pub(crate) use data::leftovers_of_service;
 
 use crate::cluster::ClusterState;
 use crate::io::{RequestError, StackError};
@@ -51,7 +58,7 @@ pub struct Refusal {
     /// The path of the invalid part in the files, such as `services.web`. Empty for the whole stack.
     pub part: String,
     /// The error.
-    pub error: RequestError,
+    pub error: Box<RequestError>,
     /// What to do, unless the error states it.
     pub hint: String,
 }
@@ -61,7 +68,7 @@ impl Refusal {
     pub fn of_part(part: String, error: impl Into<RequestError>) -> Self {
         Self {
             part,
-            error: error.into(),
+            error: Box::new(error.into()),
             hint: String::new(),
         }
     }
@@ -70,7 +77,7 @@ impl Refusal {
     fn of_stack(reason: String, hint: impl Into<String>) -> Self {
         Self {
             part: String::new(),
-            error: StackError::Refused(reason).into(),
+            error: Box::new(StackError::Refused(reason).into()),
             hint: hint.into(),
         }
     }
@@ -94,7 +101,7 @@ impl From<RequestError> for Refusal {
 impl From<Refusal> for RequestError {
     fn from(refusal: Refusal) -> Self {
         if refusal.part.is_empty() && refusal.hint.is_empty() {
-            return refusal.error;
+            return *refusal.error;
         }
 
         let mut text = refusal.message();
@@ -103,6 +110,11 @@ impl From<Refusal> for RequestError {
         }
         StackError::Refused(text).into()
     }
+}
+
+/// Returns the name of the stack that a service belongs to.
+pub(crate) fn stack_of<'a>(service: &'a Service, cluster: &'a ClusterState) -> Option<&'a str> {
+    Deployed::of(service, cluster)?.stack()
 }
 
 /// A service and the spec that it should run.

@@ -42,7 +42,8 @@ pub fn open_manifest(release: ReleaseId, cluster: &ClusterState) -> Result<Manif
     Ok(decode_manifest(&bytes)?)
 }
 
-fn open_section(
+/// Returns the plaintext of one section. It is empty if the release has none.
+pub fn open_section(
     release: ReleaseId,
     section: Section,
     cluster: &ClusterState,

@@ -82,10 +82,15 @@ struct Machine {
 impl Cluster {
     /// Forms a cluster. The first node founds it, admits all others, and is the leader.
     pub fn new(roles: &[Role]) -> Self {
+        Self::founded_with(roles, Vec::new(), MonoTime(1_000_000))
+    }
+
+    /// Like [`Cluster::new`], at the time `mono`, and with the plaintext records of a backup.
+    pub fn founded_with(roles: &[Role], values: Vec<(Key, Value)>, mono: MonoTime) -> Self {
         let mut cluster = Self {
             cores: Vec::new(),
             machines: Vec::new(),
-            mono: MonoTime(1_000_000),
+            mono,
             stopped: BTreeSet::new(),
             cut: Vec::new(),
             loss: None,
@@ -99,7 +104,7 @@ impl Cluster {
             work: WorkChecker::default(),
         };
 
-        cluster.add_machine(Role::Full, None);
+        cluster.add_machine(Role::Full, None, values);
         for role in &roles[1..] {
             cluster.join(*role);
         }
@@ -139,11 +144,16 @@ impl Cluster {
             .unwrap();
 
         let members = self.cores[0].query().member_table();
-        self.add_machine(role, Some(members));
+        self.add_machine(role, Some(members), Vec::new());
     }
 
     /// Starts a node for the first time. Without `members`, it founds the cluster.
-    fn add_machine(&mut self, role: Role, members: Option<Vec<MemberEntry>>) {
+    fn add_machine(
+        &mut self,
+        role: Role,
+        members: Option<Vec<MemberEntry>>,
+        initial_values: Vec<(Key, Value)>,
+    ) {
         let new = self.cores.len();
         self.machines.push(Machine {
             role,
@@ -155,6 +165,7 @@ impl Cluster {
 
         let first_boot = FirstBoot {
             members,
+            initial_values,
             ..SingleNode::boot_config().first_boot.unwrap()
         };
         let boot = Boot {

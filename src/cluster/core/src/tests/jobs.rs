@@ -339,7 +339,7 @@ fn backup_has_no_owned_job_and_no_revision_that_awaits_its_hook() {
         assert_eq!(backup.services.len(), 1);
         assert_eq!(backup.services[0].service.current, expected);
         assert_eq!(backup.services[0].service.pre_start, None);
-        assert!(crate::cluster_backup::restored_values(backup).is_ok());
+        assert!(restored_values(backup, WallTime(0)).is_ok());
     }
 }
 

@@ -1,6 +1,9 @@
 //! Tests of releases on a cluster whose engines start every container. The simulator tests them
 //! under faults, and with tasks that fail.
 
+mod backup;
+mod conditions;
+
 use super::*;
 use crate::io::StackError;
 use crate::stacks::draft::Draft;
@@ -442,6 +445,43 @@ fn deploy_from_other_files_needs_force() {
     fixture
         .submit_as(&stack, files("dev.yaml", true, None))
         .unwrap();
+}
+
+#[test]
+fn removed_stack_with_a_volume_remembers_its_files() {
+    let mut fixture = Fixture::new();
+    let options = json!({ "Labels": { "com.docker.stack.namespace": STACK } });
+    let mut db = service("db", "db:1");
+    db["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([
+        { "Type": "volume", "Source": "shop_db", "Target": "/data", "VolumeOptions": options }
+    ]);
+    let stack = manifest(&[db]);
+    fixture.submit(&stack).unwrap();
+    fixture.run(5);
+    let with_data = false;
+    fixture.send(StackAction::Remove { with_data }).unwrap();
+
+    let error = fixture.submit_as(&stack, files("dev.yaml", false, None));
+
+    let message = error.unwrap_err().to_string();
+    assert!(message.contains("deployed from compose.yaml"), "{message}");
+}
+
+#[test]
+fn removed_stack_with_variables_gets_no_lifetime() {
+    let mut fixture = Fixture::new();
+    let values = password("first-password");
+    let action = StackAction::SetVariables { version: 0, values };
+    fixture.send(action).unwrap();
+    let stack = manifest(&[service("web", "web:1")]);
+    fixture.deploy(&stack);
+    let with_data = false;
+    fixture.send(StackAction::Remove { with_data }).unwrap();
+
+    let preview = files("compose.yaml", false, Some(Duration::from_secs(20)));
+
+    let refusal = StackError::NoPreview(STACK.to_owned());
+    assert_eq!(fixture.submit_as(&stack, preview), Err(refusal.into()));
 }
 
 #[test]

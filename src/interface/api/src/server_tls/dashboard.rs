@@ -2,7 +2,7 @@
 //!
 //! 1. The operator's files, from `--dashboard-cert` and `--dashboard-key`.
 //! 2. The cluster's CA. A full node issues the certificate itself, and a worker requests it from a
-//! full node.
+//!    full node.
 //! 3. A self-signed certificate, until the CA is available.
 
 use super::{DASHBOARD_NAME, ServerNames, server_config};

@@ -127,6 +127,8 @@ pub enum Phase {
 
 /// How a release has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+// The golden schema identifies types by name, and the progress of a service has an `Outcome` too.
+#[serde(rename = "ReleaseOutcome")]
 pub enum Outcome {
     /// All services have converged.
     Succeeded,
@@ -226,6 +228,14 @@ impl StepState {
             | Self::Updated { revision, .. }
             | Self::Reverted(revision) => Some(*revision),
         }
+    }
+
+    /// Returns true if the release has created or updated the service, and has not rolled it back.
+    pub fn is_lasting_change(&self) -> bool {
+        matches!(
+            self,
+            Self::Created(_) | Self::Updated { .. } | Self::NotReverted { .. }
+        )
     }
 
     /// Returns true if the release has not reached the service yet.

@@ -8,6 +8,7 @@ use crate::cluster::ClusterState;
 use crate::ports::conditions::is_applying_restriction;
 use crate::routing::Restrictions;
 use crate::stacks::Deployed;
+use crate::stacks::writer::split_suffix;
 use peer_model::ids::TaskId;
 use peer_model::jobs::{PreStartState, RunOutcome};
 use peer_model::record::RevisionId;
@@ -195,7 +196,7 @@ fn essence(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
     spec.task.force_update = 0;
 
     let files = std::mem::take(&mut spec.task.container.files).into_iter();
-    let without_version = |name: &str| name.rsplit_once(".v").map_or(name, |it| it.0).to_owned();
+    let without_version = |name: &str| split_suffix(name).0.to_owned();
     let files = files.flat_map(|file| [without_version(&file.name), file.target]);
     (spec, files.collect())
 }

@@ -9,6 +9,8 @@ mod restore;
 mod services;
 mod versions;
 
+pub use versions::split_suffix;
+
 use super::draft::Draft;
 use super::plan::Plan;
 use super::trial::{Trial, encoded_len};

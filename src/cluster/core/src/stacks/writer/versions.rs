@@ -180,7 +180,7 @@ impl Lookups {
 }
 
 /// Splits a name such as `key.v3` into `key` and 3. A name without a suffix has the number 1.
-fn split_suffix(name: &str) -> (&str, u32) {
+pub fn split_suffix(name: &str) -> (&str, u32) {
     let split = name.rsplit_once(".v");
     let numbered = split.and_then(|(base, number)| Some((base, number.parse().ok()?)));
     numbered.unwrap_or((name, 1))

@@ -186,7 +186,7 @@ async fn find_existing_volumes(api: &Api, manifest: &mut Manifest) -> Result<(),
 fn plan_error(refusal: Refusal) -> PlanError {
     PlanError {
         part: refusal.part,
-        error: *ApiError::from(refusal.error).body,
+        error: *ApiError::from(*refusal.error).body,
         hint: refusal.hint,
     }
 }
