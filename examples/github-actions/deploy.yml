@@ -7,10 +7,11 @@ on:
 permissions:
   contents: read
 
-# One deploy runs at a time, and is not cancelled halfway.
+# A newer push cancels this job, so that a slow build cannot deploy an older commit last. The cluster
+# finishes a release that the job has already submitted.
 concurrency:
   group: production
-  cancel-in-progress: false
+  cancel-in-progress: true
 
 jobs:
   deploy:
