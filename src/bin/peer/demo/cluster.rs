@@ -1,4 +1,7 @@
 //! Setup and teardown of the demo cluster. [`LocalCluster::run`] lists the steps.
+//!
+//! The *greeter* is the demo's sample web server. The *tour* (`--tour`) is a scripted demonstration
+//! that runs on the cluster.
 
 mod engine;
 mod instructions;
@@ -35,6 +38,7 @@ pub struct LocalCluster {
     port: u16,
     /// How long a killed node stays down.
     restart_delay: Duration,
+    /// `None` if the nodes use the built-in `demo` engine instead of Docker.
     docker: Option<Docker>,
     nodes: Vec<Node>,
     cluster_id: Option<String>,

@@ -3,6 +3,8 @@
 //! The image names use an unusable registry (`localhost:1`), so the engine can never pull a
 //! third-party image in their place. All images and containers carry the label `peer.demo` and are
 //! removed when the demo ends.
+//!
+//! The *greeter* is the demo's sample web server.
 
 mod build;
 mod reachability;

@@ -10,7 +10,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 impl StartArgs {
-    /// Returns the node to join and the token, or `None` if this start joins no cluster.
+    /// Returns the node to join and the token, or `None` if this start joins no cluster. `defaults`
+    /// supplies the token from `PEER_TOKEN`.
     pub(super) fn join_target(
         &self,
         defaults: &Defaults,

@@ -27,7 +27,8 @@ impl StartArgs {
         let socket = parse_if_given(&self.socket, socket_path)?;
         check_socket(socket.as_ref().unwrap_or(&default_socket))?;
 
-        // A restore overrides the saved setting of an earlier start.
+        // A node in *standby* waits for `docker swarm init` or `join`. A restore creates the
+        // cluster at once, so it turns off a standby that an earlier start has saved.
         let is_restore = self.restore.restore.is_some() || self.restore.restore_repo.is_some();
         let standby = match self.standby {
             None if is_restore => Some(false),
@@ -92,6 +93,8 @@ impl StartArgs {
         })))
     }
 
+    /// Returns the options of *autolock*, with which a node needs an unlock key to open its data
+    /// directory. `key` stays empty until that key is known.
     pub(super) fn autolock_options(&self) -> Result<AutolockOptions, CliError> {
         let source = match (&self.unlock_key_file, &self.unlock_command) {
             (Some(file), _) => Some(KeySource::File(absolute("--unlock-key-file", file)?)),

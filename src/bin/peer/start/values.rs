@@ -133,6 +133,7 @@ pub(super) fn parse_mesh(text: &str) -> Result<MeshChoice, CliError> {
     }
 }
 
+/// Parses `--api`. The value `none` turns the TCP listener off, and returns `None`.
 pub(super) fn parse_api(text: &str) -> Result<Option<SocketAddr>, CliError> {
     match text.strip_prefix("tcp://") {
         Some(text) => parse_address("--api", text, DEFAULT_API_PORT).map(Some),

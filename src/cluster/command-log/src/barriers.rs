@@ -35,6 +35,7 @@ pub(crate) struct Barriers {
 #[derive(Debug, Clone, Hash)]
 struct Round {
     requests: BTreeMap<NodeId, Nonce>,
+    /// The voters that have confirmed the leader's term in this round.
     confirmed: BTreeSet<NodeId>,
     resend: Timer,
 }
@@ -83,6 +84,7 @@ impl Barriers {
         now: MonoTime,
         outbox: &mut Outbox,
     ) {
+        // A deliberate bug, which only tests enable.
         if is_injected(Bug::UnconfirmedBarrier) {
             respond(&mem::take(&mut self.waiting), committed, outbox);
         }

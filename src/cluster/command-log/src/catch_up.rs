@@ -181,6 +181,8 @@ impl CatchUp {
 }
 
 fn send_fetch(source: NodeId, applied: LogPosition, outbox: &mut Outbox) {
+    // `is_durable` is false because the message does not wait for the disk. The source must not
+    // count it as a stored copy.
     let message = LogMessage::Fetch {
         after: applied,
         is_durable: false,

@@ -99,6 +99,7 @@ impl Submission {
 }
 
 impl Client {
+    /// `run` identifies this run of the agent in its nonces.
     pub fn new(run: u64, applied: LogPosition) -> Self {
         Self {
             route: None,

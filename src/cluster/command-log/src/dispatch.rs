@@ -6,6 +6,8 @@
 //! A node *applies* an entry once it learns of its commit. The *tail* is the latest applied
 //! entries, which it keeps in memory for other nodes. The *suffix* is the entries after them. The
 //! *fence* is the lowest term whose leader this node still supports.
+//!
+//! A *forced recovery* is an operator's restart of a cluster that has lost its majority.
 
 use crate::copies::Copies;
 use crate::{Command, Log, batch, follower};
@@ -138,7 +140,8 @@ impl Log {
         self.outbox.send_when_durable(to, message);
     }
 
-    /// Handles the report that `from` has applied `after`. Either node may be ahead.
+    /// Handles the report that `from` has applied `after`. Either node may be ahead. With
+    /// `is_durable`, that position is on the sender's disk, so it counts as a copy.
     fn handle_fetch(&mut self, from: NodeId, after: LogPosition, is_durable: bool, now: MonoTime) {
         self.learn_committed(from, after, now);
         if is_durable && self.storage.tail().reaches(after) {
@@ -162,6 +165,8 @@ impl Log {
         }
 
         let batch = tail.batch_after(after);
+        // A sole voter commits with only its own disk, so it requests an acknowledgement to learn
+        // when a second disk has the entries.
         let message = LogMessage::Committed {
             has_more: batch.end() != tail.end(),
             wants_ack: self.is_sole_voter(),

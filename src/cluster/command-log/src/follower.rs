@@ -46,6 +46,7 @@ impl Follower {
         outbox: &mut Outbox,
     ) -> Option<LogPosition> {
         let term = append.term;
+        // A deliberate bug, which only tests enable.
         let ignores_term = fence.may_vote && is_injected(Bug::AppendIgnoresTerm);
         if !fence.admits(term) && !ignores_term {
             return None;

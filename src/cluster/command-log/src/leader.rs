@@ -7,6 +7,8 @@
 //!
 //! Invariants: at most one entry of the leader's term is uncommitted, and it is the last one. The
 //! leader counts the copies of only that entry. Entries of earlier terms are committed with it.
+//!
+//! `is_injected` is true only in tests, which enable a deliberate bug to prove that they detect it.
 
 use crate::barriers::Barriers;
 use crate::batch::fits_in_message;
@@ -64,7 +66,8 @@ impl Leader {
             barriers: Barriers::new(rounds),
         };
 
-        // The log has an entry of this term if the leadership was only interrupted.
+        // If this node has led this term before, its last entry may still be uncommitted. Resume
+        // its replication. The entry's origin is no longer known.
         let last = storage.last();
         let may_count = last.term == leader.term() || is_injected(Bug::CommitsEarlierTerm);
         if may_count && storage.is_uncommitted(last) {
@@ -262,6 +265,7 @@ impl Leader {
         }
     }
 
+    /// Queues a command. No entry up to the index `since` has decided it.
     pub fn handle_submit(&mut self, command: Command, since: u64, now: MonoTime) {
         self.queue.push(command, since, now);
     }

@@ -17,6 +17,7 @@
 //! - The **suffix** is the entries after the applied position. The **tail** is the latest applied
 //!   entries.
 //! - The **fence** is the lowest term whose leader a voter still supports.
+//! - A **worker** is an untrusted node that only runs tasks. Any other node is a **full node**.
 //! - The **origin** of a command is the node that submitted it.
 //! - A **barrier** waits until this node has applied all committed entries (Raft's ReadIndex).
 //!
@@ -424,6 +425,7 @@ impl Log {
         self.collector.stop();
     }
 
+    /// Returns the fence. A term that this node has stored or seen in its log raises it too.
     fn fence(&self) -> Fence {
         Fence {
             lowest_term: self.election.fence.max(self.term()).max(self.last().term),

@@ -24,6 +24,7 @@ const MAX_SUFFIX_BYTES: usize = 32 * 1024 * 1024;
 /// The entries, the replies and the term.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct Storage {
+    /// The highest term in which this node has followed a leader or has led.
     term: LeaderTerm,
     tail: Tail,
     suffix: VecDeque<Arc<Entry>>,
@@ -184,7 +185,8 @@ impl Storage {
             self.suffix.pop_front();
             disk::delete(&mut writes, disk::entry_key(entry.position.index));
         } else {
-            // The suffix starts with another entry, so none of it can be committed.
+            // The suffix is empty or starts with another entry, so none of it can be committed.
+            // Index 0 removes all of it.
             self.truncate(0, &mut writes);
         }
 

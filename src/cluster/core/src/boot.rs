@@ -9,6 +9,9 @@
 //! - Every start has a higher generation number than the previous one.
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
+//!
+//! `Boot::boot_id` is a random id of this generation. `Boot::machine_boot` identifies a boot of the
+//! machine instead. `Boot::first_boot` is set only for a new node.
 
 mod founder;
 mod hostname;

@@ -162,6 +162,7 @@ pub fn key_on_disk(disk_key: &[u8]) -> Option<Key> {
 pub fn last_log_position<'a>(
     disk: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> Option<LogPosition> {
+    // All disk keys of the command log start with `L`.
     let values: BTreeMap<Vec<u8>, Vec<u8>> = disk
         .filter(|(key, _)| key.starts_with(b"L"))
         .map(|(key, value)| (key.to_vec(), value.to_vec()))

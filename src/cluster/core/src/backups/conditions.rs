@@ -3,6 +3,8 @@
 //! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A service's
 //! *policy* is what its `peer.backup` labels specify. A *dump* is the output of its dump command.
 //! A volume is *bound* to the node that has its data.
+//!
+//! A *target* is what is backed up: a volume or the cluster itself.
 
 mod labels;
 
@@ -145,7 +147,8 @@ fn late_start(query: &Query<'_>, backup: &ScheduledBackup<'_>, conditions: &mut 
     }
 }
 
-/// Reports a failed backup for [`MANUAL_REPORT_TIME`].
+/// Reports a failed backup for `MANUAL_REPORT_TIME`. The caller tries `overdue` first, which covers
+/// the failures of scheduled backups.
 fn manual_failure(query: &Query<'_>, status: &BackupStatus) -> Option<Condition> {
     let failure = status.failure.as_ref()?;
     if age(query, failure.time) >= MANUAL_REPORT_TIME {

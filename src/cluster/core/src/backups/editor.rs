@@ -85,7 +85,8 @@ impl<'a> WorkEditor<'a> {
             Job::Backup(_) | Job::PostCommand(_) => {}
         }
 
-        // The agent reads the `series` in each target's status, so that record must exist.
+        // The agent reads the `series` in each target's status, so that record must exist. A series
+        // is the set of snapshots within which old ones expire.
         let job = operation.job.clone();
         for target in job.targets() {
             if self.status(target).is_none() {

@@ -86,6 +86,7 @@ impl<'a> Planner<'a> {
     fn run(&mut self) {
         if let Some((operation, assignment)) = self.editor.work.running() {
             if let Some(reason) = self.interruption(&operation.job, assignment) {
+                // It is unknown whether the agent ran the post-command, so request it.
                 let outcome = OperationOutcome {
                     error: Some(reason),
                     needs_post_command: true,
@@ -168,7 +169,8 @@ impl<'a> Planner<'a> {
 
     /// Adds the backup or the check that has been due for the longest time.
     fn add_due_operation(&mut self) {
-        // A later time is from a clock that was ahead.
+        // Checks are planned at most one interval ahead, so a much later time is from a clock that
+        // was ahead.
         let next_check = &mut self.editor.work.next_check;
         if next_check.since(self.now) > CHECK_INTERVAL * 2 {
             *next_check = self.now;

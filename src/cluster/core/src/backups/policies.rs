@@ -163,7 +163,8 @@ pub fn group_of<'a>(volume: &str, cluster: &'a ClusterState) -> Option<VolumeGro
         .find(|group| group.volumes.contains(volume))
 }
 
-/// Returns the backup of the cluster itself into `repository`.
+/// Returns the backup of the cluster itself into `repository`. Its mode is `Dump`, because it
+/// stores an export of the records instead of a volume's files.
 pub fn cluster_job(repository: &Repository) -> BackupJob {
     let policy = repository.cluster_policy.as_ref();
 

@@ -34,7 +34,8 @@ pub struct AssignedOperation {
     pub operation: Operation,
     /// When the leader assigned it.
     pub started: WallTime,
-    /// The [series](peer_model::backups::BackupStatus::series) of each target.
+    /// The *series* of each target: the set of snapshots within which old ones expire. It is
+    /// identified by the time at which it began.
     pub series: BTreeMap<Target, WallTime>,
     /// What a backup stores for each target, in their order.
     pub snapshots: Vec<Snapshots>,

@@ -135,6 +135,7 @@ impl<'a> Release<'a> {
         let canary = store
             .rollout(id)
             .and_then(|rollout| rollout.canary.as_ref())
+            // Ignore the release of a removed service with the same name, which had the same id.
             .filter(|canary| !service.is_revision_of_predecessor(canary.id))
             .ok_or_else(|| CanaryError::NotInProgress(service.name.clone()))?;
         if change.is_some_and(|change| change != change_id(canary.id)) {

@@ -141,9 +141,11 @@ fn active_state(
     let has_command =
         command.is_some_and(|command| command.abort || command.promoted_steps > canary.step);
     let rollout = store.rollout(service);
+    // *Held*: the step's time is over, but it has had too little traffic.
     let is_held = rollout.is_some_and(|rollout| rollout.is_held_for_traffic());
     let state = match canary.phase {
         CanaryPhase::Starting => "starting",
+        // The leader is about to carry out the command, so the release no longer waits.
         _ if has_command => "running",
         _ if is_manual => "waiting",
         _ if is_held => "held",

@@ -51,6 +51,7 @@ impl TrafficReporter {
 
             let report = self.report_for(task.service, canary, cluster, now);
             let counts = report.counts.entry(canary.percent).or_default();
+            // The new revision runs in additional replica slots, so the slot shows a task's side.
             if canary.has_slot(task.slot) {
                 counts.canary.add(increment);
             } else {

@@ -72,7 +72,8 @@ impl ClusterKeys {
         &self.keyring
     }
 
-    /// Creates the first key of a new cluster, and returns it with the first metrics token.
+    /// Creates the first key of a new cluster, and returns its records with the first metrics
+    /// token. `initial_values` are the other records of the cluster's first log entry.
     pub fn create_first_key(&mut self, initial_values: &[(Key, Value)]) -> Vec<(Key, Value)> {
         let secret = ClusterSecret::new(self.rng.random());
 
@@ -87,6 +88,7 @@ impl ClusterKeys {
             }
         }
 
+        // The first key has generation 1.
         let key = self.key_record(&secret, 1, &recipients);
         self.keyring.insert(secret);
         self.keyring.set_current(Some(key.id));

@@ -15,6 +15,9 @@
 //! - The set of removed nodes only grows. Each of them, except this node, is banned exactly once
 //!   in each generation.
 //! - No other node sees this node's generation number before that number is durable.
+//!
+//! A *worker* may only run tasks, and any other node is a *full node*. The *lease* is the election
+//! of the leader. `Liveness` is ordered from alive to down.
 
 mod sending;
 

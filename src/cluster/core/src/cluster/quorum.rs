@@ -90,6 +90,8 @@ impl ClusterState {
     /// entries from an older term than this node has voted for.
     pub fn handle_log_message(&mut self, from: NodeId, message: LogMessage, now: MonoTime) {
         self.synchronize_consensus(now);
+        // A worker's messages are not trusted. The exception is a *vouched* node: on a worker that
+        // reaches no full node, an operator can declare that a member is one.
         if from != self.me() && self.is_worker(from) && !self.is_vouched(from) {
             self.log.handle_from_worker(from, message, now);
         } else {

@@ -83,7 +83,8 @@ pub trait StoreExt {
     /// Returns the name in a node's Docker spec, or `""`.
     fn node_name(&self, node: NodeId) -> &str;
 
-    /// Returns the version of Docker's `/swarm`, which covers its settings and the join token.
+    /// Returns the version of Docker's `/swarm`: the time of the latest change of the cluster's
+    /// record, its Swarm settings or its unlock key.
     fn swarm_index(&self) -> Hlc;
 
     /// Returns the network that has replaced the built-in ingress network.
@@ -266,6 +267,7 @@ impl StoreExt for Store {
 
         match self.revision(task.service, task.revision) {
             Some(revision) => revision.service_public_id,
+            // Without the revision, the time of the creation is unknown. 0 is a placeholder.
             None => task.service.public(WallTime(0)),
         }
     }

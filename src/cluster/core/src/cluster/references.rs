@@ -57,8 +57,10 @@ impl<'a> Resolver<'a> {
         // On an overlay network, the engine's aliases would hide the cluster's DNS answers.
         let has_overlay = networks.iter().any(|network| network.overlay.is_some());
 
-        // The task of a hook or a command has no aliases. Its service's record can be missing, and
-        // `service` is then the owner's name, so this rule must not depend on that record.
+        // The task of a pre-start hook or a one-off command gets no aliases. Only those tasks and
+        // the tasks of scheduled jobs have a `run`, so a `run` without a schedule identifies them.
+        // The record of their internal job is not used, because it can be missing. `service` is
+        // then the name of the service that they run for.
         let is_one_off = task.run.is_some() && spec.schedule.is_none();
 
         if has_overlay || is_one_off {
@@ -237,7 +239,8 @@ impl<'a> Resolver<'a> {
             overlay: None,
         };
 
-        // Without an address or a router, the task joins a network of its own engine instead.
+        // Without an address, or if its node is not in the cluster network (`has_router`), the task
+        // joins a network of its own engine instead.
         match task.addresses.get(&id) {
             Some(address) if object.is_some() && self.has_router(node) => {
                 network.overlay = Some(self.task_overlay(task, id, node, *address)?);
@@ -285,7 +288,7 @@ fn file_content(object: &Object, kind: ObjectKind) -> FileContent {
         return FileContent::FromDriver(driver);
     }
 
-    // Empty content is not sealed.
+    // Empty content is stored without encryption.
     if object.data.is_empty() {
         return FileContent::Plain(Vec::new());
     }

@@ -5,6 +5,8 @@
 //!
 //! A *revision* is one version of a service's spec. A *pre-start hook* is a job that must succeed
 //! before a revision's tasks start.
+//!
+//! A *slot* is one replica's position in a service. To *open* a record is to decrypt it.
 
 use super::open;
 use crate::cluster::{ClusterState, StoreExt};
@@ -197,7 +199,8 @@ fn has_completed(
         return task.revision == revision;
     }
 
-    // A periodic task is not finished.
+    // In a service that is not a job, an exit with 0 must count as success, and the task must be
+    // neither replaced nor due for a restart, as a periodic task is.
     if !spec.may_complete() || !task.desired.is_live() || !task.is_finished(status) {
         return false;
     }

@@ -163,7 +163,8 @@ fn discarded_joins(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Returns true if a member has started so long ago that its admission would have arrived.
+/// Returns true if a member has no admission, although it joined so long ago that the record would
+/// have arrived.
 fn lacks_admission(query: &Query<'_>, node: NodeId) -> bool {
     let store = &query.cluster.store;
     if !query.cluster.is_member(node) || store.admission(node).is_some() {

@@ -118,8 +118,8 @@ fn has_keys(store: &Store) -> bool {
     store.certificates().next().is_some() || store.acme_accounts().next().is_some()
 }
 
-/// Returns the data keys that decrypt the private keys of `certificates`, if `node` may hold them.
-/// Only this node's own records decide that.
+/// Returns the *data keys* of `certificates`, if `node` may hold them. Each decrypts one
+/// certificate's private key. Only this node's own records decide about the access.
 pub fn data_keys_for(
     node: NodeId,
     certificates: &[CertificateId],

@@ -12,6 +12,8 @@
 //!   nodes, which the table lists. A `Site` worker also relays while it lacks a data key.
 //!
 //! Invariant: a worker keeps the keys only in memory, and drops them when it loses the label.
+//!
+//! The *data plane* is the part of the agent that accepts and forwards clients' connections.
 
 use super::WallTimer;
 use super::key_holders::KeyAccess;

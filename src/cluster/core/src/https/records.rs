@@ -10,6 +10,8 @@
 //! - A key is *exposed* if a node that is no longer trusted may have it. Its *key generation* is
 //!   then lower than the current one: `site` for certificates, and `account` for accounts.
 //! - The time [`AT_ONCE`] means that there is no wait.
+//!
+//! The *DNS hook* is the operator's program that publishes the DNS record for a challenge.
 
 mod attempts;
 mod limits;

@@ -90,6 +90,7 @@ fn signal(id: ServiceId, signal: RunSignal, store: &Store) -> Result<ValidatedWr
     };
 
     let mut runs = runs.clone();
+    // Each signal changes the count, which shows the leader that the client is still there.
     if let Some(client) = runs.active_mut().and_then(|run| run.client.as_mut()) {
         client.signals += 1;
         client.is_attached |= signal == RunSignal::Start;

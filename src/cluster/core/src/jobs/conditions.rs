@@ -4,6 +4,8 @@
 //!
 //! A *condition* is a problem with its cause and its fix, as `peer status` shows it. An *instant*
 //! is a time at which a schedule starts a run.
+//!
+//! The *owner* is the service for which the hook or the command runs.
 
 use crate::cluster::ClusterState;
 use crate::jobs::summary::{last_attempt, last_success, was_not_carried_out};
@@ -54,6 +56,7 @@ pub fn volume_borrower<'a>(query: &Query<'a>, service: &Service) -> Option<&'a s
             continue;
         };
 
+        // The volumes that only one task may use. Such a job gets those of the first replica.
         let volumes = spec.exclusive_volumes(service.public_id(), ONE_OFF_SLOT, store);
         // A scheduled job is listed as the owner of its own runs, which do not count.
         if runs.job != service.id && !volumes.is_empty() {
@@ -97,6 +100,7 @@ fn unplaced_task(query: &Query<'_>, owner: &Service, runs: &JobRuns) -> Option<C
     let task = store
         .tasks_of(job.id)
         .find(|task| run.includes(task) && task.desired.is_live() && task.node.is_none())?;
+    // `LiveTask` takes all tasks of the replica's slot. Only this one matters here.
     let slot = [task];
     let live = LiveTask {
         query: *query,

@@ -5,6 +5,9 @@
 //!
 //! Invariant: an owned job and its runs are written and deleted together, and never outlive the
 //! owner.
+//!
+//! A *pre-start hook* must succeed before a revision's tasks start. A job's *runs* are the record
+//! of its executions. To *seal* a value is to encrypt it, and to *open* it is to decrypt it.
 
 mod hooks;
 mod one_off;
@@ -27,7 +30,9 @@ use peer_model::time::{Now, WallTime};
 /// How the task of an owned job differs from those of its owner.
 #[derive(Clone, Copy)]
 enum OwnedTask<'a> {
+    /// It runs a hook's step or a one-off command.
     OneOff(&'a OneOff),
+    /// It is the task into which a backup's dump is loaded.
     Load(&'a DumpLoad),
 }
 

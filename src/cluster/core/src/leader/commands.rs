@@ -125,8 +125,8 @@ impl CommandDecider {
             return true;
         };
 
-        // The reply is stored in the log. The fingerprint is stored with it, and shows whether a
-        // retry is really the same request.
+        // The reply is stored in the log, encrypted if it is confidential. The fingerprint is
+        // stored with it, and shows whether a retry is really the same request.
         let is_confidential = requests::is_confidential(&command.request);
         let fingerprint = command.fingerprint;
         let mut outcome = requests::validate(&command, origin, cluster, now);

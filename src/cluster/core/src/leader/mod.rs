@@ -82,7 +82,7 @@ use voter_sync::VoterSync;
 pub struct Leader {
     rebalance_delay: Duration,
     tombstone_retention: Duration,
-    /// The handovers of the previous term.
+    /// How often this node has given up the lease for a command that removes or demotes it.
     handovers: Handovers,
     /// `None` while this node is not the leader.
     state: Option<Box<LeaderState>>,
@@ -183,7 +183,7 @@ impl Leader {
             .is_some_and(|state| state.is_caught_up())
     }
 
-    /// Returns the jobs that this node's issuer should run.
+    /// Returns the jobs that this node's ACME client should run to get certificates.
     pub fn acme_jobs(&self) -> &[AcmeJob] {
         match &self.state {
             Some(state) => state.controllers.acme.jobs(),

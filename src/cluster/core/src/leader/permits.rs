@@ -151,7 +151,8 @@ fn decide(
         DesiredState::Shutdown | DesiredState::Remove => return PermitDecision::Deny,
     }
 
-    // This leader has already checked the slot, when it granted the permit that is renewed.
+    // This leader has already checked the slot, when it granted the permit that is renewed. The
+    // empty list means that no rival's grant must be dropped.
     if permits.is_renewal(request) {
         permits.grant(node, task.id, []);
         return PermitDecision::Grant;

@@ -280,7 +280,8 @@ impl Planner {
         networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
     }
 
-    /// Describes the changes that another plan would make now. Returns none if a plan is pending.
+    /// Describes the changes that another plan would make now, if it visited everything. Returns
+    /// none if a plan is pending.
     pub fn dry_run(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
         if self.is_pending(now.mono) {
             return Vec::new();

@@ -48,9 +48,10 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct LocalTasks {
     /// Runs the tasks' containers.
     pub executor: Executor,
-    /// Opens the tasks' sealed values.
+    /// Decrypts the tasks' secrets, configs, environments and registry credentials.
     pub keys: TaskKeys,
-    /// Delays the tasks with bound volumes after the agent's start.
+    /// Delays the tasks with bound volumes after the agent's start, until a quorum has confirmed
+    /// that those volumes are still on this node.
     pub binding_check: BindingCheck,
     cluster: ClusterId,
     me: NodeId,
@@ -190,6 +191,7 @@ impl LocalTasks {
 
     /// Marks the tasks that have `key` among their inputs.
     fn mark_dependents(&mut self, key: &Key) {
+        // The set is sorted by key first, so the lowest task id, 0, starts the range of `key`.
         let dependents = self
             .dependents
             .range((key.clone(), TaskId::from_u128(0))..)

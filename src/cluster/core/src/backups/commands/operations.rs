@@ -3,6 +3,8 @@
 //!
 //! A *dump* is the output of a service's dump command, which is backed up instead of the volume's
 //! files.
+//!
+//! A *slot* is one replica's position in a service.
 
 use super::find_repository;
 use crate::backups::editor::WorkEditor;
@@ -60,6 +62,7 @@ pub(super) fn edit_operation(
     Ok(WorkEditor::new(&work.name, cluster, now))
 }
 
+/// Returns the write of the editor's changes. Its reply names the operation `id`.
 pub(super) fn into_write(id: u64, editor: WorkEditor<'_>) -> ValidatedWrite {
     let key = Key::RepositoryWork(editor.work.name.clone());
     ValidatedWrite::new(id, key, editor.into_changes())
@@ -78,6 +81,7 @@ pub(super) fn volume_job(
 
     let mut job = match policies::group_of(volume, cluster) {
         Some(group) => group.job(repository),
+        // No service uses the volume, so it is backed up alone, and no snapshot expires.
         None => BackupJob {
             targets: vec![Target::Volume(volume.to_owned())],
             service: None,
@@ -91,6 +95,8 @@ pub(super) fn volume_job(
     if method.consistency == Consistency::Dump && method.dump_command.is_none() {
         return Err(RepositoryError::NoDumpCommand(volume.to_owned()).into());
     }
+    // The service's commands before and after a backup apply only to a `Live` one, which reads the
+    // files while the task runs.
     if method.consistency != Consistency::Live {
         method.pre_command = None;
         method.post_command = None;

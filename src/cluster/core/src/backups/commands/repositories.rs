@@ -54,6 +54,8 @@ pub(super) fn add(
     };
 
     let has_moved = old.is_some_and(|old| old.location != access.location());
+    // The URL and the credentials are *sealed*: encrypted with the cluster key. `context` ties them
+    // to this name.
     let context = Repository::seal_context(&name);
     let mut write = put(Repository {
         location: access.location(),
@@ -138,6 +140,7 @@ fn check_keeps_cluster_schedule(
     Err(RequestError::invalid_field("Name", reason))
 }
 
+/// Sets the repository's cluster policy, or removes it if `policy` is `None`.
 pub(super) fn schedule_cluster(
     name: &str,
     policy: Option<ClusterPolicy>,

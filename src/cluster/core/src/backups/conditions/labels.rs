@@ -38,7 +38,8 @@ pub(super) fn misconfiguration(
         return Some(condition);
     }
 
-    // The volumes of the image are known only once a task runs.
+    // A *group* is the bound volumes of one replica. The volumes that the image declares are known
+    // only once a task runs, so until then an empty list may be temporary.
     let groups = policies::groups_of(service, spec, query.cluster);
     let has_running_task = store
         .tasks_of(service.id)
@@ -55,6 +56,8 @@ pub(super) fn misconfiguration(
         ));
     }
 
+    // A *plain claim* is a volume whose name has no template. It `binds` if the task needs it
+    // bound. The binding does not apply to a service that has separate data under that name.
     for claim in spec.plain_claims().iter().filter(|claim| claim.binds()) {
         let binding = store.volume(&claim.name);
         if binding.is_some_and(|binding| !binding.applies_to(service.id)) {

@@ -40,10 +40,12 @@ impl WorkEditor<'_> {
         let now = self.now;
         let repository = self.work.name.clone();
 
+        // `Stop` keeps the task stopped for the whole backup.
         let was_long_outage = job.method.consistency == Consistency::Stop
             && now.since(started) > MAX_REPEATED_DOWNTIME;
         let may_retry = !was_long_outage && !operation.is_cancelled;
 
+        // `outcome.snapshots` is in the order of the targets.
         for (index, target) in job.targets.iter().enumerate() {
             let consistency = Snapshots::of(job, target, self.cluster).recorded_mode();
             let Some(status) = self.status(target) else {

@@ -41,6 +41,7 @@ pub(super) fn track_schedules(
             status.schedule = Some(ScheduleState {
                 expression: backup.schedule.expression.clone(),
                 repository: backup.repository.to_owned(),
+                // Only the instants after this time start a backup.
                 attempted_until: now,
                 // Only a success ends an overdue backup.
                 failed_instant: old.and_then(|old| old.failed_instant),

@@ -151,7 +151,8 @@ impl Release {
             self.copy_finding(report);
         }
 
-        // The verdict of an earlier step must not pass for that of a step without traffic.
+        // The report may still have an earlier step's `Acceptable`. Replace it at once if this step
+        // has too little traffic for a verdict.
         if report.verdict == Verdict::Acceptable && self.finding.lacks_traffic() {
             self.copy_finding(report);
         }

@@ -23,6 +23,7 @@ pub(super) fn final_reports(
     let Some(current) = store.service(service) else {
         return Vec::new();
     };
+    // Skip the releases of a removed service with the same name, which had the same id.
     let mut reports = reports_with_new_outcome(service, store);
     reports.retain(|report| !current.is_revision_of_predecessor(report.canary));
 

@@ -63,6 +63,8 @@ impl EventRecorder {
                 // `self.leader` stays unchanged, so a later call decides.
                 ElectionTime::NotReplicated => return None,
             };
+            // `boot_term` is the term that was on disk at the start, and may be outdated. Once
+            // another term has been seen, every further change of the leader is new.
             self.leader_known = term != self.boot_term;
         }
 

@@ -23,6 +23,7 @@ pub(super) struct NodeSnapshot {
 }
 
 impl EventRecorder {
+    /// Updates the node's snapshot, and returns the event for its change, if any.
     pub(super) fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
         let event = |action, name: &str| {
             EventBuilder::new(ClusterEventKind::Node, action, id).with("name", name)

@@ -85,7 +85,8 @@ fn rollout_event(action: &'static str, service: &Service, rollout: &Rollout) -> 
         None => String::new(),
     };
 
-    // An automatic rollback belongs to the change that has failed.
+    // A *change* is named by the revision that an operator requested. An automatic rollback belongs
+    // to the change that has failed.
     let change = if is_return_to_origin(rollout) {
         service.requested()
     } else {

@@ -70,6 +70,7 @@ fn add(
 
     // A new certificate for an exposed key is still exposed.
     let context = id.seal_context();
+    // `site` is the current key generation of certificates.
     let mut key_generation = cluster.store.key_generations().site;
     if let Some(old) = old
         && open_secret_text(&context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&key)
@@ -146,6 +147,7 @@ fn list_hosts(hosts: &[HostName]) -> String {
 fn added_count(store: &Store) -> usize {
     let certificates = store.certificates();
     certificates
+        // Only an issued certificate has an `issuance`.
         .filter(|certificate| certificate.issuance.is_none())
         .count()
 }

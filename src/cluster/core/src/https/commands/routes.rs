@@ -14,6 +14,8 @@
 //! An unchecked rollback (see [`crate::services::migration`]) can have broken both. The route table
 //! then selects a winner, and a condition reports it. A service is checked only for what it adds,
 //! so that it remains updatable in that state.
+//!
+//! A *release* is one deploy of a whole stack, which the leader validates as one command.
 
 mod redirects;
 mod settings;

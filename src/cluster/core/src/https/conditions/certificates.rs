@@ -2,6 +2,9 @@
 //! orders at the certificate authority (CA).
 //!
 //! A cause is an error while clients get no valid certificate, and otherwise a warning.
+//!
+//! An operator *adds* a certificate, or the leader *orders* one through ACME. The *DNS hook* is the
+//! operator's program that publishes the DNS record for a challenge.
 
 use crate::https::queries::certificates::OrderReader;
 use crate::https::{Provider, TlsRecords, schedule};

@@ -44,6 +44,7 @@ impl Planner<'_> {
         // An account that cannot be updated may still get certificates.
         let limited_until = records.account_limited_until();
         let allowed_at = records.account_allowed_at().max(limited_until);
+        // If the time has not come, this also schedules another plan for it.
         if !self.plan.reached_or_wake(allowed_at, records.now) {
             if self.is_rollover_interrupted() {
                 return NewOrders::MustWait;
@@ -77,6 +78,7 @@ impl Planner<'_> {
 
     fn account_job(&self, attempts: &Attempts) -> Result<AccountJob, SealError> {
         let existing = self.records.account;
+        // External Account Binding (RFC 8555, section 7.3.4): credentials that some CAs require.
         let eab = match &self.settings.eab {
             Some(eab) => Some(UnsealedExternalAccount {
                 key_id: eab.key_id.clone(),

@@ -3,6 +3,10 @@
 //! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result.
 //! A plan starts an attempt by writing it. The next plan lists its *job*, which the leader's agent
 //! carries out.
+//!
+//! An attempt is *running* if it is open and this leader started it. A *pending* order already
+//! exists at the CA, so a later attempt can continue it. `reached_or_wake` returns true if a time
+//! has come, and otherwise schedules another plan for it.
 
 use super::{DueHosts, Planner};
 use crate::https::records::TlsRecords;

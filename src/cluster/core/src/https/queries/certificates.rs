@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(crate) struct OrderProgress {
     is_running: bool,
-    /// See [`CertificateStatus::next_attempt`].
+    /// When the next attempt may start. `None` while one is running, or if none is planned.
     pub next_attempt: Option<WallTime>,
     /// Why the host's latest attempt failed.
     pub order_error: Option<String>,

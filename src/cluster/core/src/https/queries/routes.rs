@@ -22,18 +22,19 @@ use std::sync::Arc;
 /// The tasks behind the destination of a route.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TargetTasks {
-    /// See [`RouteView::ready_backends`].
+    /// The number of tasks to which this node can forward the route's requests.
     pub ready: usize,
     /// Those of the `ready` tasks that receive the requests on the route's own target.
     on_target: usize,
     /// The port on which one of the other `ready` tasks receives them.
     other_port: Option<u16>,
-    /// See [`RouteView::closed_tasks`].
+    /// The number of started tasks that have accepted no connection on the target so far.
     pub closed: usize,
 }
 
 impl TargetTasks {
-    /// See [`RouteView::previous_target`].
+    /// Returns the port to which the requests still go, if the target has changed and no task
+    /// accepts connections on it.
     pub fn previous_target(&self) -> Option<u16> {
         // A target that has not been probed yet is no problem.
         if self.on_target > 0 || self.closed == 0 {

@@ -5,6 +5,9 @@
 //!
 //! A *key generation* increases when a node that may have the keys is no longer trusted. Older keys
 //! are then *exposed*. The time [`AT_ONCE`] means that there is no wait.
+//!
+//! An attempt's *ticket* records the CA, the leader's term, the settings and the key generation
+//! with which it started. Certificates (`site`) and accounts have separate key generations.
 
 use super::TlsRecords;
 use crate::https::schedule::AT_ONCE;

@@ -196,7 +196,8 @@ impl Query<'_> {
             return true;
         }
 
-        // No registry has a pushed image.
+        // A service that is scaled to zero could not pull a pushed image later, because no registry
+        // has it.
         let image = ImageRef::parse(image);
         spec.mode == Mode::Replicated(0) && self.find_pushed_version(image).is_some()
     }

@@ -6,6 +6,10 @@
 //!
 //! Invariant: while a hook has not succeeded, the service's `previous` revision is one that needs
 //! no hook.
+//!
+//! The hook's *owner* is that service. Its *requested* revision is the one that an operator
+//! selected last, even if it was rolled back automatically. A step's outcome is *unknown* if it may
+//! have run, but has no result.
 
 use super::OwnedTask;
 use crate::cluster::Changes;

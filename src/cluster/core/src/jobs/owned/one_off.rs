@@ -34,6 +34,8 @@ impl ServiceValidator<'_> {
             return Err(RunError::InvalidTimeout.into());
         }
 
+        // The service must not itself be the job of a hook or a command. `None` skips the check of
+        // its version.
         let owner = self.find_unowned(id, None)?;
 
         // The serving revision is the one to which a rollback would return after a new update.
@@ -104,6 +106,7 @@ impl ServiceValidator<'_> {
         let Some(spec) = self.specs.get(revision) else {
             return Ok(());
         };
+        // A command gets the volumes of the first replica. Only one task may use an exclusive one.
         let needed = spec.exclusive_volumes(owner.public_id(), ONE_OFF_SLOT, self.store);
 
         // The executor delays the command until the tasks that are stopping have ended.

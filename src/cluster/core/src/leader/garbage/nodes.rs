@@ -4,6 +4,10 @@
 //! A removed node stays banned forever. Its id is in a [`Value::RemovedNodes`] list before its
 //! removal record is deleted, and a list is deleted only after its ids are in another list. Both
 //! steps are one entry of the command log, so a node that has the deletion also has the id.
+//!
+//! The *removal record* is the node's `NodeSpec`. A *sweep* is one pass of the collection. It
+//! gathers the records to delete in `Garbage::keys`, and the ids to list in
+//! `Garbage::removed_nodes`.
 
 use super::{Garbage, is_recent};
 use crate::cluster::{ClusterState, StoreExt};

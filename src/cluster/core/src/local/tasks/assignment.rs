@@ -72,6 +72,9 @@ impl LocalTasks {
             self.keys.stop_waiting(task.id);
         }
 
+        // `claims` omits a volume whose name the cluster has recorded for other data than this
+        // service's, and `slot_volumes` includes it. An *exclusive* volume is one that this replica
+        // writes to, and that no other may use.
         let claims = specs.claims(task, store);
         let claimed_volumes: Vec<String> = claims.into_iter().map(|claim| claim.name).collect();
         let exclusive_volumes: Vec<String> = specs
@@ -207,7 +210,8 @@ impl LocalTasks {
     }
 }
 
-/// Returns [`Assignment::anonymous_volumes`] for a task of a service that should run `spec`.
+/// Returns whether the container's anonymous volumes are kept, for a task of a service that should
+/// run `spec`.
 fn anonymous_volumes(
     spec: Option<&Arc<ServiceSpec>>,
     status: Option<&TaskStatus>,
@@ -222,7 +226,9 @@ fn anonymous_volumes(
     }
 }
 
-/// Returns [`Assignment::volume_owner`] for a task of `service`, which has this `spec`.
+/// For the task of a pre-start hook or a one-off command, returns its *owner*: the service that it
+/// runs for, whose tasks must not use its volumes at the same time. Returns `None` for other tasks,
+/// and if `spec` allows shared volumes.
 fn volume_owner(service: Option<&Service>, spec: Option<&Arc<ServiceSpec>>) -> Option<ServiceId> {
     if spec?.shares_volumes() {
         return None;

@@ -72,6 +72,7 @@ impl LocalTasks {
                 continue;
             }
 
+            // A *claim* is a task's use of a volume. It `binds` if the task needs the volume bound.
             let claims = specs.slot_volumes(other, store);
             if claims
                 .iter()

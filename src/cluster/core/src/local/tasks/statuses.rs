@@ -83,6 +83,7 @@ impl LocalTasks {
             changes.push((Key::TaskStatus(task), Some(Value::TaskStatus(status))));
         }
 
+        // A status is not a leader's decision, so it has no term.
         store.write(changes, Term::ZERO, now);
     }
 }

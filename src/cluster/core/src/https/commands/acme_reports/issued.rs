@@ -40,6 +40,7 @@ pub(super) fn store_issued(
     let id = CertificateId::Issued(host.clone());
     let context = id.seal_context();
     let key = cluster.keys.seal(&context, issued.key.0.as_bytes())?;
+    // This is used only for the backoff of a failed order.
     let random = cluster.keys.random();
 
     let records = TlsRecords::new(&cluster.store, now);
@@ -87,7 +88,8 @@ pub(super) fn store_issued(
     Ok(write.with(order_changes, Vec::new()))
 }
 
-/// Returns [`Issuance::early_renewals`] for the certificate that a host gets now.
+/// Returns how many certificates in a row, up to the one that the host loses now, were replaced
+/// early in their lifetime. A renewal that an operator has requested resets the count.
 fn early_renewals(host: &HostName, records: &TlsRecords<'_>) -> u32 {
     let order = records.store.certificate_order(host);
     if order.is_some_and(|order| order.is_requested) {

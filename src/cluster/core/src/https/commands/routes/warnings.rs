@@ -56,6 +56,8 @@ pub fn changed_target_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Wa
             continue;
         };
 
+        // The old tasks can serve the route if they already serve its target, or if the target has
+        // *moved*: the requests then still go to their previous port.
         let is_port_served =
             old_targets.contains(&proxy.target) || moves.iter().any(|each| each.to == proxy.target);
         if is_port_served && proxy.options.protocol == old_proxy.options.protocol {
@@ -147,7 +149,8 @@ fn certificate_obstacle(
     }
 
     match records.provider(host, mode) {
-        // The names below this wildcard have their own certificates.
+        // An added certificate that is not served for `host` means that `host` is a wildcard whose
+        // names have their own certificates.
         Provider::Custom if served.is_none() && records.has_added(host) => None,
         provider => provider.obstacle(),
     }
