@@ -3,6 +3,9 @@
 //! A *ballot* is a round number and a candidate's id, and the leader's ballot is its *term*. A
 //! voter first *promises* to accept no lower ballot, and then gives a *grant*, a time-limited vote
 //! for the lease. A set of voters is *committed* once a majority of that set has accepted it.
+//!
+//! The *epoch* increases when an operator forces a new voter set. The log's `LeaderTerm` is a term
+//! together with its epoch.
 
 use super::proposer::Role;
 use super::{Lease, recovery};
@@ -118,7 +121,8 @@ impl Lease {
         }
     }
 
-    /// Returns the lowest term whose log entries this node may store.
+    /// Returns the lowest term whose log entries this node may store. This fences off earlier
+    /// leaders.
     pub fn fence(&self) -> LeaderTerm {
         // A candidate's log must stay as its `Prepare` describes it, even before its own promise.
         let own_ballot = self.role.ballot().unwrap_or(Term::ZERO);

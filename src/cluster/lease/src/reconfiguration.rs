@@ -148,7 +148,7 @@ impl Lease {
         retirement.is_some_and(|retirement| retirement.node == self.me)
     }
 
-    /// Returns the planner if this node is proposing.
+    /// Returns the planner if this node has won an election, even if it has no lease yet.
     fn reconfig_planner(&self, now: MonoTime) -> Option<ReconfigPlanner<'_>> {
         let Role::Leading(leading) = &self.role else {
             return None;
@@ -290,6 +290,7 @@ impl Lease {
             return false;
         };
 
+        // The missing `previous` marks this change as a revert.
         let revert = PendingChange {
             since: now,
             previous: None,

@@ -294,6 +294,7 @@ impl Lease {
             .is_some_and(|at| at <= now);
 
         if is_confirmed || is_fallback_due {
+            // After the fallback, `on_disk_restored` must repeat the recovery.
             self.disk_unverified = !is_confirmed;
             self.finish_recovery(now);
         }

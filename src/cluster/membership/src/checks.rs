@@ -261,6 +261,7 @@ impl Membership {
                 check.reported_down = true;
                 false
             }
+            // foca has no entry for the member, so no check is possible.
             None => true,
         }
     }

@@ -7,6 +7,8 @@
 //! A packet names a *generation* of its sender and of its recipient: a number that a node increases
 //! when it restarts or *rejoins* (restarts only this protocol). A *worker* is a node whose reports
 //! about other nodes are not trusted. To *admit* a member is to add it to the member table.
+//!
+//! A *check* is a direct request that tests whether one member responds.
 
 mod effects;
 
@@ -101,6 +103,7 @@ impl Membership {
         }
 
         let accepted = self.filter_updates(&updates);
+        // Near the limit, each new member must be admitted individually.
         let may_fill_table = self.table.len() + updates.len() >= MAX_MEMBERS;
         if accepted.len() < updates.len() || may_fill_table {
             return self.apply_packet_in_parts(view, affected, accepted);
@@ -203,6 +206,8 @@ impl Membership {
             self.evict_longest_down();
         }
 
+        // The member counts as down, and is not presumed alive (`false`), until foca reports its
+        // state.
         self.table.add_candidate(member.id(), false, self.now)
     }
 

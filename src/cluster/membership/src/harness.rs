@@ -97,7 +97,9 @@ pub struct Sim {
     pub packets: u64,
     /// The number of bytes sent.
     pub bytes: u64,
+    /// The pending events by time and serial number, each with the index of its node.
     events: BTreeMap<(MonoTime, u64), (usize, Event)>,
+    /// The serial number of the latest event.
     serial: u64,
     rng: ChaCha8Rng,
 }
@@ -163,6 +165,7 @@ impl Sim {
     pub fn add(&mut self, known_count: usize) -> usize {
         let i = self.nodes.len();
         let mut membership =
+            // A new node starts in generation 1.
             Membership::new(id(i), addr(i), 1, timing(), self.rng.random(), self.now);
         membership.restore(member_entries(known_count), self.now);
         let node = Node {

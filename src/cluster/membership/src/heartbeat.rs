@@ -158,6 +158,7 @@ impl Membership {
     }
 
     /// Returns true if heartbeats cover every member and there is no sign of a failure or of load.
+    /// `slowdown` is the factor by which load extends the timeouts.
     pub(super) fn can_probe_slowly(&self) -> bool {
         if !self.heartbeats.peers.covers_all_members {
             return false;

@@ -60,15 +60,17 @@ impl Membership {
             self.report_change(change, None);
         }
 
-        // Do not gossip the leave. A node that missed the leave message would mark the
-        // member as down sooner than its failure detector would.
+        // foca, the SWIM library, has no state for away, so it lists the member as down. Do not
+        // gossip that. A node that missed the leave message would mark the member as down sooner
+        // than its failure detector would.
         let member = self.swim.find(from);
         let update = member.map(|member| FocaMember::down(member.id().clone()));
         let effects = self.swim.apply_without_gossip(Vec::from_iter(update));
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
-    /// Handles the graceful leave of `node`, which another node has relayed.
+    /// Handles the graceful leave of `node`, which another node has relayed. `generation` is its
+    /// restart counter, so a leave from before a restart is ignored.
     pub fn handle_relayed_leaving(&mut self, node: NodeId, generation: u64, now: MonoTime) {
         let known = self.table.get(node);
         if known.is_some_and(|info| info.generation == generation) {
@@ -105,6 +107,7 @@ impl Membership {
         }
 
         self.removed.insert(node);
+        // Clear the cached deadline, which may belong to this member.
         self.deadline.take();
         self.set_worker(node, false);
         self.stop_investigating(node);
@@ -119,6 +122,7 @@ impl Membership {
             });
         }
 
+        // The tombstone is an entry in foca's list that no gossip can override.
         let tombstone = FocaMember::down(Identity::tombstone(node));
         let effects = self.swim.apply_without_gossip(vec![tombstone]);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);

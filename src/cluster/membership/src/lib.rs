@@ -314,6 +314,7 @@ impl Membership {
             me,
             config,
             seed,
+            // The constant ("member" in ASCII) makes this sequence differ from foca's.
             rng: ChaCha8Rng::seed_from_u64(seed ^ 0x6d65_6d62_6572),
             now,
             timers: Timers::default(),

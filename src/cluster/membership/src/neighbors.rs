@@ -63,6 +63,7 @@ fn ring_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
     neighbors
 }
 
+/// Hashes the ring's number and the node's id, so that each ring has its own order.
 fn ring_position(ring: u64, node: NodeId) -> u64 {
     mix_wide(mix_wide(0, ring.into()), node.as_u128())
 }

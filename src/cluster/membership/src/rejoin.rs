@@ -271,6 +271,7 @@ impl Membership {
         self.suspicions.clear();
         self.table.clear_foca_state();
 
+        // The odd constant spreads the generations, so that each instance has its own random seed.
         let seed_offset = self.me.generation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.swim = FocaAdapter::new(self.me.clone(), self.seed.wrapping_add(seed_offset));
 
@@ -292,6 +293,7 @@ impl Membership {
                 Some(Liveness::Alive | Liveness::Suspect) => {
                     retained.push(identity::with_state(member, foca::State::Alive));
                 }
+                // foca has no state for away, and lists such a member as down.
                 Some(Liveness::Away) => retained.push(FocaMember::down(member.id().clone())),
                 Some(Liveness::Down) | None => {}
             }

@@ -30,6 +30,7 @@ impl Membership {
             }
         }
 
+        // `shared_entries` has only the members that the SWIM library lists. Add the others.
         let listed: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
         for (node, info) in self.table.iter() {
             if !listed.contains(&node) {
@@ -53,12 +54,15 @@ impl Membership {
     /// which provides the liveness of the other members.
     pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
         self.now = now;
+        // Clear the cached deadline, because the new members add grace periods.
         self.deadline.take();
 
         for entry in members.iter().take(MAX_MEMBERS) {
             if entry.node != self.me.node {
                 self.restore_member(entry, now);
             } else if entry.generation > self.me.generation {
+                // The list has a later generation (restart counter) of this node, so this node must
+                // continue above it.
                 self.rejoin(entry.generation.saturating_add(1), None);
             }
         }

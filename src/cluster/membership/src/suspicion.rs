@@ -287,6 +287,7 @@ impl Membership {
 
         let confirmers = self.select_confirmers(node);
         let now = self.detector_now();
+        // No member has confirmed yet, so this is the longest timeout.
         let timeout = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());
         let suspicion = Suspicion {
             member: suspect,

@@ -6,6 +6,8 @@
 //! A member's *liveness* is alive, suspect, away or down, and the first two count as *live*. An
 //! *away* member is expected to return within a grace period, because it left gracefully or this
 //! node has just started. A member's *generation* increases whenever it restarts or rejoins.
+//!
+//! Within a generation, a member increases its *incarnation* to refute a suspicion.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;

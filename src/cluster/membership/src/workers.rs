@@ -230,7 +230,9 @@ impl Membership {
         use foca::Message::{Announce, Feed, Gossip, IndirectAck, IndirectPing, PingReq};
 
         match message {
+            // The caller treats the member updates in these packets only as hints.
             Announce | Feed | Gossip | IndirectPing { .. } => true,
+            // This node would relay these to `target`, so its address must be the known one.
             PingReq { target, .. } | IndirectAck { target, .. } => {
                 self.table.identity(target.node).as_ref() == Some(target)
             }
@@ -249,6 +251,7 @@ impl Membership {
             return false;
         };
 
+        // A `lead` of zero also uses up the worker's one report: it has the current generation.
         let is_first_report = self.workers.up_to_date.insert(worker);
         if !is_first_report || !(1..=MAX_LOST_GENERATIONS).contains(&lead) {
             return false;

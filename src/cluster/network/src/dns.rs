@@ -120,6 +120,7 @@ fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient
             Some(Cow::Owned(DnsClient {
                 networks: vec![subnet.network],
                 forwards: !subnet.internal,
+                // Its servers are unknown. A refusal lets the engine try any that it has.
                 has_own_servers: true,
                 ..DnsClient::default()
             }))
@@ -143,7 +144,7 @@ fn lookup<'a>(
     let entry = find_in_own_stack(table, client, text)
         .or_else(|| find(table, &client.networks, text, &Scope::Everyone))?;
 
-    // The members of a cluster may need each other to become ready.
+    // The tasks of a clustered application may need each other to become ready.
     if let Some(scope) = member_scope(client)
         && let Some(starting) = table.names.get(&entry.name.in_scope(scope))
     {

@@ -17,6 +17,10 @@
 //! batch of slots is replaced, the successors for the next batch pull their images. They do not
 //! count against the budget, because they do not reduce availability. Spec updates are not prepared
 //! in advance, so that a bad release has time to fail before it reaches the next slot.
+//!
+//! A *stop-first* replacement stops the old task before its successor starts. A node is *lost* if
+//! it is down or removed, or its engine stays unreachable. `probes::hit` only records that a test
+//! has reached a rare case.
 
 mod queues;
 

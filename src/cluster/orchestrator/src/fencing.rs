@@ -63,6 +63,7 @@ struct NodeReport {
 /// Returns how long after its node's last request a task has certainly stopped. Allows for 3% clock
 /// drift in either direction (see `Timing` in `peer-lease`).
 fn fencing_timeout(disconnect_timeout: Duration, spec: &ServiceSpec) -> Duration {
+    // A sixteenth covers the drift of both clocks.
     disconnect_timeout + disconnect_timeout / 16 + spec.task.container.stop_grace() + FENCING_MARGIN
 }
 

@@ -21,6 +21,9 @@
 //!
 //! A reconciliation usually reads (*loads*) only the slots that have changed. `self.index`
 //! remembers the state of the other slots as `Mark`s.
+//!
+//! A *pre-start hook* is a job that must succeed before the tasks of its *owner*, another service,
+//! start. A task is *prepared* if its container is created but not started.
 
 use super::ServiceReconciler;
 use super::progress::SlotVerdict;

@@ -66,8 +66,8 @@ impl ServiceReconciler<'_> {
         writer.node
     }
 
-    /// Returns the live and placed tasks of all services with mounts, each with the claims of its
-    /// named volumes and host directories.
+    /// Returns the tasks that should run and have a node, of all services with mounts. Each comes
+    /// with the claims of its service's current spec, even if the task runs an older one.
     pub(super) fn placed_tasks_with_mounts(
         &self,
     ) -> impl Iterator<Item = (&Task, Vec<VolumeClaim>)> {

@@ -87,7 +87,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether the task has ended and will not run again. Until then, it keeps its
-    /// reservation.
+    /// resources on its node. `will_not_restart` reads only the flag that the node has reported.
     pub(super) fn is_finished(&self, task: &Task) -> bool {
         task.is_finished(self.tasks.status(task.id))
     }
@@ -148,8 +148,8 @@ impl ServiceReconciler<'_> {
             .is_some_and(|info| info.spec.removed || info.liveness == Liveness::Down)
     }
 
-    /// Returns whether the node is down or its engine has stayed unreachable, so that it cannot
-    /// start or stop tasks.
+    /// Like `is_down`, but also true if the engine has stayed unreachable. Such a *lost* node
+    /// cannot start or stop tasks.
     pub(super) fn is_lost(&self, node: NodeId, soft_state: &SoftState) -> bool {
         self.is_down(node) || soft_state.is_engine_lost(node, self.now.mono)
     }

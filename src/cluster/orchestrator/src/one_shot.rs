@@ -31,7 +31,7 @@ impl ServiceReconciler<'_> {
             return None;
         }
 
-        // A successor is newer than the task that it replaces.
+        // During a replacement, two tasks of the slot should run. The older one is the current one.
         let live = self.tasks.live_in_slot(slot);
         let current = live.min_by_key(|task| (task.created, task.id));
         if let Some(current) = current {

@@ -111,7 +111,8 @@ impl Orchestrator {
         self.changes.scopes.add(service, Scope::of([]));
     }
 
-    /// Reports a change of the verdicts on a service. An earlier leader may have written them.
+    /// Reports a change of the verdicts on a service (in progress, converged or failed). An earlier
+    /// leader may have written them. They are recomputed without making a slot due.
     pub fn progress_changed(&mut self, service: ServiceId) {
         self.changes.scopes.add(service, Scope::of([]));
     }

@@ -146,6 +146,7 @@ impl ServiceReconciler<'_> {
             return vec![node];
         }
 
+        // A volume group is a set of services that share data.
         let mut nodes = self.nodes_of_volume_group(spec);
         nodes.extend(self.preferred_node(task));
         nodes

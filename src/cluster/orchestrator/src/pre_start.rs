@@ -129,7 +129,9 @@ impl ServiceReconciler<'_> {
         let bindings = self.input.records.bindings();
         revisions
             .filter_map(|revision| self.specs.get(&revision))
+            // `&[]` omits the anonymous volumes that a task has reported but that are not bound.
             .flat_map(|task_spec| task_spec.all_claims(spec, service, slot, bindings, &[]))
+            // A claim is a use of a volume. `binds` is true for a writer.
             .any(|claim| claim.binds() && lent.contains(&claim.name))
     }
 
@@ -150,6 +152,7 @@ impl ServiceReconciler<'_> {
         !self.lent_volumes().is_empty()
     }
 
+    /// Returns the volumes that the active runs of the owned jobs must have to themselves.
     fn lent_volumes(&self) -> BTreeSet<String> {
         let mut volumes = BTreeSet::new();
 

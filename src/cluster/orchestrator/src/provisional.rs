@@ -85,6 +85,7 @@ pub fn provisional_tasks(
 
 fn reaches_third_of_cluster(nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
     let members = || nodes.values().filter(|node| !node.spec.removed);
+    // The order of `Liveness` is alive, suspect, away, down.
     let reachable = members()
         .filter(|node| node.liveness <= Liveness::Suspect)
         .count();
@@ -153,7 +154,8 @@ impl<'a> Vacancy<'a> {
             replaces: None,
         };
 
-        // Other nodes accept no task from a worker.
+        // A worker is not trusted, so other nodes accept no task from it. All others are full
+        // nodes.
         let is_full_node = |node: &NodeId| {
             let info = input.nodes.get(node);
             info.is_some_and(|info| info.role != Some(Role::Worker))

@@ -178,6 +178,7 @@ impl<'a> Distribution<'a> {
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         let bindings = input.records.bindings();
         for (task, status) in input.tasks_of(service.id) {
+            // The claims are the volumes that the task uses. A bound one has its data on one node.
             let claims = spec.volume_claims(spec, service.public_id(), task.slot);
             if spec.has_local_data() || claims.iter().any(|claim| bindings.is_bound(&claim.name)) {
                 return Err(RebalanceError::HasLocalData);

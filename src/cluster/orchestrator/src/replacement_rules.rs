@@ -139,8 +139,8 @@ impl ServiceReconciler<'_> {
         self.cause_to_move(self.slot_spec(task.slot, spec), task, node)
     }
 
-    /// Returns the reason to evict `task`, if any. As in Swarm, a task that never restarts ends
-    /// without a replacement when it must leave its node.
+    /// Returns the reason to *evict* `task`, if any: to stop it while it keeps its slot. As in
+    /// Swarm, a task that never restarts ends without a replacement when it must leave its node.
     pub(super) fn eviction_cause(
         &self,
         spec: &ServiceSpec,

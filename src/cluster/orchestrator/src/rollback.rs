@@ -110,6 +110,8 @@ impl ServiceReconciler<'_> {
         };
 
         if let Some(refusal) = &self.rollback_refusal {
+            // The reason of a canary release is a phrase of its own. Any other continues the
+            // sentence.
             let separator = if canary_outcome.is_some() { ":" } else { "" };
             rollout.state = RolloutState::Paused;
             rollout.message = format!(

@@ -54,6 +54,8 @@ impl ServiceReconciler<'_> {
     ) {
         // A backup has no runs. The schedule then starts now, so that it repeats no instant.
         let stored = self.input.job_runs(self.service);
+        // A hook or a command belongs to another service, its owner. A scheduled job owns its runs
+        // itself.
         let owner = self.service.owner.unwrap_or(self.service.id);
         let mut runs = match stored {
             Some(stored) => stored.clone(),

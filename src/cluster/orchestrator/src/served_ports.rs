@@ -21,7 +21,8 @@ use std::collections::BTreeSet;
 
 /// Returns the ports that a probe has found open, with or without a health check.
 fn opened_ports(status: &TaskStatus) -> &BTreeSet<u16> {
-    // Only a task without a health check has `open_ports`.
+    // Only a task without a health check has `open_ports`. For the others, `open_route_targets` has
+    // the open targets of both routes and published ports.
     let open = status.open_ports.as_ref();
     open.unwrap_or(&status.open_route_targets)
 }
@@ -89,8 +90,8 @@ impl ServiceReconciler<'_> {
         closed.find(|port| predecessors.iter().any(|old| old.has_served(*port, new)))
     }
 
-    /// Returns whether `old` has other containers than `task`, and is the task that it replaces or
-    /// one of the last good revision. The replaced task may belong to an update that failed too.
+    /// Returns whether `old` runs another task spec than `task`, and is the task that it replaces
+    /// or one of the last good revision. The replaced task may belong to an update that failed too.
     fn is_predecessor(&self, old: &Task, task: &Task) -> bool {
         if !self.needs_replacement(old, task.revision) {
             return false;

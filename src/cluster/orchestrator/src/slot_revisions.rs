@@ -58,8 +58,8 @@ impl ServiceReconciler<'_> {
 
     /// Returns the revision for a slot's newly created tasks.
     ///
-    /// While a rollout is paused or waits for its hook, this is the revision from before the
-    /// rollout. A bad release therefore does not spread when nodes fail, as it does in Swarm.
+    /// Unlike `slot_revision`, this is the revision from before the rollout while that is paused or
+    /// waits for its hook. In Swarm, a bad release spreads when nodes fail. Here it does not.
     pub(super) fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
         if let Some(kept) = self.kept_revision(slot) {
             return kept;

@@ -51,6 +51,8 @@ impl ServiceReconciler<'_> {
             // `reconcile_job` selects the slots of such a job itself.
             Mode::ReplicatedJob { .. } => BTreeSet::new(),
         };
+        // A slot stays empty while a new service waits for its pre-start job, or while a one-off
+        // command needs its volume.
         self.remove_slots_held_by_jobs(spec, &mut desired);
         desired.extend(self.desired_canary_slots(spec, &desired));
 
@@ -70,6 +72,7 @@ impl ServiceReconciler<'_> {
 
     /// Stops the tasks of slots that are no longer desired.
     pub(super) fn stop_undesired_slots(&mut self, spec: &ServiceSpec) {
+        // The desired states are ordered, and `Remove` is the last.
         let undesired = self
             .tasks
             .ids_where(|task| task.desired < DesiredState::Remove && !self.is_desired(task.slot));

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Shut-down tasks are deleted after their node has been down for this long. If the node returns,
-/// the tombstones make it stop the containers.
+/// the deletion markers (tombstones) of their records make it stop the containers.
 const LOST_NODE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a scheduled job keeps its latest failed task beyond the task history.
 const FAILURE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -135,6 +135,7 @@ impl ServiceReconciler<'_> {
             return true;
         }
 
+        // Without this record, a failed update would run a completed one-shot task again.
         self.is_desired(task.slot) && self.has_completed_previous_revision(task)
     }
 

@@ -123,7 +123,8 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the services that have a live task which has run on `volume` on another node than
-    /// `node`. This visits all services, so it is only for a volume that was used before its binding.
+    /// `node`. This visits all services, so it is only for a volume that was used before its
+    /// binding.
     pub(super) fn services_with_other_copy(
         &self,
         volume: &str,
@@ -176,7 +177,8 @@ impl ServiceReconciler<'_> {
         };
 
         for service in self.input.records.services() {
-            // The job of a past hook or command has the constraints that its owner had then.
+            // Only the internal job of a pre-start hook or a one-off command has an `owner`. It has
+            // the constraints that this service had when the job ran, which may be outdated.
             if service.owner.is_some() {
                 continue;
             }

@@ -3,6 +3,9 @@
 //! A voter first waits for the end of its *grant*, its time-limited vote for another node's lease.
 //! The voters then take turns, so that they rarely compete. A node waits longer if it has resigned,
 //! is handing over to a successor, or has a log that is behind.
+//!
+//! A restarted voter does not campaign while it is *recovering*: querying the other voters for
+//! promises that its disk may have lost.
 
 use super::Role;
 use crate::Lease;
@@ -46,7 +49,8 @@ impl Lease {
         self.campaign.next_at = Some(at);
     }
 
-    /// Like [`Self::schedule_campaign`], but keeps a follower's campaign that is due earlier.
+    /// Like `schedule_campaign`, but keeps a campaign that is due earlier. Does nothing unless this
+    /// node is a follower.
     pub(crate) fn advance_campaign(&mut self, now: MonoTime) {
         if !matches!(self.role, Role::Follower) {
             return;
@@ -61,6 +65,7 @@ impl Lease {
         }
     }
 
+    /// Returns true if this node may be a candidate, apart from a recovery in progress.
     pub(super) fn may_campaign(&self) -> bool {
         // An operator has forced a new voter set (a new epoch), which only the log has seen so far.
         if self.log.term.epoch > self.durable.voter_set.id.epoch {

@@ -247,7 +247,7 @@ impl ReconfigPlanner<'_> {
         self.voter_count() >= MIN_FAULT_TOLERANT_VOTERS
     }
 
-    /// Returns true if the set would no longer tolerate a failure if it lost a voter.
+    /// Returns true if the set tolerates a failure, but would not with one voter less.
     fn is_minimal(&self) -> bool {
         self.voter_count() == MIN_FAULT_TOLERANT_VOTERS
     }
@@ -266,6 +266,7 @@ impl ReconfigPlanner<'_> {
         !self.is_voter(node) || self.silence(node) >= timeout
     }
 
+    /// Unlike `is_dead`, this also holds for a node that membership reports as alive.
     fn is_silent_too_long(&self, node: NodeId) -> bool {
         self.silence(node) >= self.timeouts.replace_unresponsive_after
     }

@@ -75,8 +75,8 @@ impl Recovery {
         }
     }
 
-    /// Starts the wait for the disk fallback when a majority has responded, and cancels it when
-    /// that is no longer the case.
+    /// Schedules the disk fallback for `at` once a majority has responded, unless it is already
+    /// scheduled. Cancels it when the majority is lost.
     pub(super) fn update_fallback(&mut self, me: NodeId, voter_set: &VoterSet, at: MonoTime) {
         // A node whose own disk was restored may have lost the evidence about this disk.
         let witnesses = self
@@ -103,7 +103,8 @@ impl Recovery {
     /// voter may have been part of.
     pub(super) fn has_enough_recovered_voters(&self, voter_set: &VoterSet) -> bool {
         let voters = &voter_set.voters;
-        // One voter can change so small a set alone, so the listed voters prove nothing.
+        // One of up to two voters can change the set alone, so the current voters may be other
+        // nodes than the listed ones.
         if voters.len() <= MAX_SMALL_SET {
             return false;
         }

@@ -49,7 +49,8 @@ impl Membership {
             self.gossip_within(GOSSIP_PERIOD * self.load.slowdown());
         }
 
-        // If all members seem to be down, this node is probably the one that is partitioned.
+        // `idle` means that all members seem to be down. This node is then probably the one that is
+        // partitioned.
         if effects.idle {
             self.table.presume_down_members_alive();
         }
@@ -63,6 +64,8 @@ impl Membership {
     }
 
     fn send_foca_packet(&mut self, to: Identity, packet: Vec<u8>) {
+        // In a large cluster, gossip goes to a member to which this node has a connection, instead
+        // of foca's random choice.
         let (to, packet) = self.redirect_gossip(&packet).unwrap_or((to, packet));
         if self.is_valid_peer(to.node) {
             self.outputs.push_back(Output::Send {

@@ -37,6 +37,7 @@ impl Membership {
 
         // A worker is the authority only on its own entry.
         if self.is_worker(from) {
+            // Its other entries are only hints: they can make this node contact those members.
             self.take_hints(members.iter().cloned());
             self.follow_seed_hints(from, members);
             self.merge_trusted_entries(from, sender_entry.cloned().as_slice());
@@ -60,6 +61,8 @@ impl Membership {
             }
 
             if entry.state == MemberState::Down && self.is_live_locally(entry) {
+                // The entry is redundant if the member is already suspect, and is not one that this
+                // node probes.
                 if !self.is_down_entry_redundant(entry.node) {
                     reported_down.push(entry.node);
                 }

@@ -116,6 +116,7 @@ impl Membership {
             return;
         }
 
+        // An unknown member is addressed with the lowest generation (restart counter).
         let generation = self.table.get(node).map_or(0, |info| info.generation);
         self.announce_to(Identity::new(node, addr, generation));
     }

@@ -53,6 +53,7 @@ impl AllocatorRun<'_> {
                 continue;
             }
 
+            // `new_networks` is set only if the task has just been assigned to a node.
             if let Some(networks) = &planned.new_networks {
                 match self.allocate_all(networks) {
                     Ok(addresses) => planned.task.to_mut().addresses = addresses,
@@ -162,6 +163,7 @@ impl AllocatorRun<'_> {
     }
 
     /// Gives each node a block on the ingress network and on the attachable networks that it uses.
+    /// A network is *attachable* if containers that are not tasks may join it.
     pub(super) fn allocate_blocks(
         &mut self,
         input: &AllocatorInput<'_>,
@@ -177,12 +179,14 @@ impl AllocatorRun<'_> {
                 continue;
             }
 
-            // An ingress block has two addresses: one for the node and one for its router.
+            // An ingress block has 2^1 addresses: one for the node and one for its router, the
+            // network namespace that forwards its containers' traffic.
             *block = if network == input.ingress {
                 pool.allocate_block(1)
             } else {
                 pool.allocate_container_block()
             };
+            // On a constrained network, the next change causes a full run, which tries again.
             if block.is_none() {
                 self.usage.constrained.insert(network);
             }

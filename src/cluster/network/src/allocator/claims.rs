@@ -35,6 +35,7 @@ impl AllocatorRun<'_> {
 
                 let is_valid = match block {
                     Some(block) => pool.claim_block(block),
+                    // The network had no room for a block. The second half of the run tries again.
                     None => true,
                 };
                 if is_valid {
@@ -144,6 +145,7 @@ impl AllocatorRun<'_> {
 
         for planned in addressed {
             if planned.is_finished {
+                // A finished task's addresses are free, but are reused last.
                 self.usage.retire(&planned.task.addresses);
                 continue;
             }
@@ -180,7 +182,7 @@ impl AllocatorRun<'_> {
         task.message = format!("address {address} is no longer available on network {name}");
     }
 
-    /// Keeps the addresses of standalone containers from being allocated.
+    /// Keeps the addresses of standalone containers, which are not tasks, from being allocated.
     pub(super) fn claim_standalone_containers(&mut self, input: &AllocatorInput<'_>) {
         let containers = input
             .nodes
@@ -200,6 +202,7 @@ impl AllocatorRun<'_> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Precedence {
     is_stopping: bool,
+    /// True if a node started the task by itself while there was no leader.
     is_provisional: bool,
     created: WallTime,
     id: TaskId,

@@ -247,6 +247,8 @@ impl Allocator {
         run.allocate_task_addresses(tasks);
 
         let mut usage = run.usage;
+        // `touched` has the networks that this run used. `constrained` has those that are full, had
+        // a clash or were removed.
         let affects_other_records = !usage.touched.is_disjoint(&usage.constrained);
         if affects_other_records || usage.lacks_block_for(tasks) {
             return None;

@@ -60,7 +60,8 @@ impl AddressPool {
             .map(|ip| ip.to_bits())
             .collect();
 
-        // On an attachable network, the upper half is left for blocks as long as possible.
+        // On an attachable network (one that standalone containers may join), the upper half is
+        // left for blocks as long as possible.
         let range = bits(range);
         let preferred = if subnet.attachable {
             range.start..range.start.midpoint(range.end)
@@ -149,6 +150,7 @@ impl AddressPool {
 
     /// Makes a claimed or allocated address available again.
     pub fn release(&mut self, address: Ipv4Addr) {
+        // A reserved address stays in `used`, so that `allocate` never returns it.
         if let Some(is_taken) = self.reserved.get_mut(&address) {
             *is_taken = false;
             return;

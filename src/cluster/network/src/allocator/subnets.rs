@@ -110,6 +110,7 @@ impl<'a> SubnetPlan<'a> {
             }
         }
 
+        // The ingress network is built in, so it gets the creation time 0 and the default spec.
         if let Some(prefix) = plan.ingress_prefix() {
             plan.insert(new_subnet(
                 input.ingress,
@@ -353,7 +354,8 @@ fn new_subnet(
         .unwrap_or(prefix.network());
     taken.insert(gateway);
 
-    // Users pin low addresses, so the router takes the highest.
+    // Each node's router forwards the containers' traffic and serves DNS at this address. Users pin
+    // low addresses, so it takes the highest.
     let router = prefix
         .hosts()
         .rev()

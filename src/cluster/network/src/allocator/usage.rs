@@ -101,6 +101,7 @@ impl Usage {
         }
     }
 
+    /// Returns true if containers that are not tasks may join the network.
     pub(super) fn is_attachable(&self, network: ObjectId) -> bool {
         self.subnets
             .get(&network)
@@ -290,6 +291,8 @@ impl Usage {
     /// Returns true if a live task of the service is on `network`. It is always false for the
     /// ingress network.
     pub(super) fn has_live_task(&self, service: ServiceId, network: ObjectId) -> bool {
+        // With the lowest task id, the search starts at the first entry of this service and
+        // network.
         let lowest = LiveTask {
             service,
             network,

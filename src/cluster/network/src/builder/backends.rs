@@ -45,7 +45,7 @@ pub struct Backends {
     /// The groups that were in use at the last [`Backends::take_changes`].
     reported_use: GroupUse,
     /// The addresses that have joined or left the winners of a group since then. The *winners* are
-    /// the group's replicas on the nodes with the best liveness.
+    /// the group's replicas of the lowest rank, which `best` returns.
     changed: BTreeSet<Ipv4Addr>,
 }
 
@@ -133,6 +133,7 @@ impl Backends {
             (Some(_), None) => true,
             (None, _) => false,
         };
+        // `best` is the lowest percentage, or `None` without a canary replica.
         let has_full_share = self.percents.best() >= Some(100);
         let canary_gets_all = uses_canary && (has_full_share || self.is_stable_waiting());
 

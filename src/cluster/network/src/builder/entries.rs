@@ -2,6 +2,9 @@
 //!
 //! Each entry is only a *claim*, because several contributors may have the same address or name. It
 //! has a *rank*, and `merge` puts the claim with the lowest rank into the table.
+//!
+//! The *ingress* network is the built-in one that carries published ports. A *block* is a part of a
+//! subnet that one node may use without the leader. A *standalone* container is not a task.
 
 use super::names::NameRank;
 use super::replicas::{Readiness, Replica, Seniority};
@@ -253,6 +256,7 @@ impl Entries {
             let address = Address {
                 network,
                 name: names.first().map(|name| format!("{name}.{}", subnet.name)),
+                // `merge` fills in the backends.
                 target: Target::Virtual(Vec::new()),
             };
             self.add_address(ip.into(), AddressRank::VirtualIp, address);
@@ -260,6 +264,7 @@ impl Entries {
                 self.add_name(name, NameRank::Service, ip);
             }
         } else {
+            // Without a virtual IP, the service's own names list its tasks too.
             list_names.extend(own_names);
         }
 

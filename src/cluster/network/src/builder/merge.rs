@@ -35,7 +35,8 @@ impl TableBuilder {
         }
 
         if names != old.names {
-            // Adding first keeps an unchanged best rank from disappearing in between.
+            // Add the new claims (`true`) before removing the old ones (`false`), so that an
+            // unchanged best rank does not disappear in between.
             for claim in &names {
                 self.names
                     .update(&claim.name, claim.rank, claim.address, true);
@@ -71,6 +72,8 @@ impl TableBuilder {
         let (mut address, owner) = self.winner(prefix).unzip();
 
         // A service's claim is a virtual IP, whose backends are kept separately.
+        // `split` is the share of a canary release. `starting` has the starting tasks of a service
+        // without a ready one.
         let mut split = None;
         let mut starting = None;
         if let Some(address) = &mut address
@@ -128,6 +131,8 @@ impl TableBuilder {
 
     /// Returns the entry that wins `prefix`, and its contributor. A virtual IP has no backends yet.
     fn winner(&self, prefix: Ipv4Net) -> Option<(Address, Contributor)> {
+        // No contributor sorts before this one, so the range starts at the first claim for
+        // `prefix`.
         let lowest_contributor = Contributor::Service(ServiceId::from_u128(0));
         let claims = self
             .addresses

@@ -160,6 +160,7 @@ impl Replicas {
                 is_replacement: false,
                 created: oldest,
             },
+            // This is the highest possible value, so it includes every task.
             None => Seniority {
                 is_replacement: true,
                 created: WallTime(u64::MAX),
@@ -200,7 +201,8 @@ impl Replica {
         let is_waiting = match self.readiness {
             Readiness::Ready => false,
             Readiness::AwaitsPorts if self.canary_percent.is_none() => true,
-            // With a health check, an open port does not show that the task can serve.
+            // A canary replica must be ready. With a health check, an open port does not show that
+            // the task can serve.
             Readiness::AwaitsPorts | Readiness::AwaitsHealth => return None,
         };
 

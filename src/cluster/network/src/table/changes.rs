@@ -21,9 +21,9 @@ pub enum Change {
     Network(ObjectId, Option<Subnet>),
     /// Changes [`NetworkTable::addresses`].
     Address(Ipv4Net, Option<Address>),
-    /// Changes [`NetworkTable::splits`].
+    /// Changes `splits`: the share of a virtual IP's connections that a canary release gets.
     Split(Ipv4Addr, Option<Split>),
-    /// Changes [`NetworkTable::waiting`].
+    /// Changes `waiting`: the starting tasks behind a virtual IP that has no ready one.
     Waiting(Ipv4Addr, Option<StartingTasks>),
     /// Changes [`NetworkTable::names`].
     Name(Name, Option<Vec<Ipv4Addr>>),

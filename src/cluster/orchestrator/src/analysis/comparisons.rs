@@ -22,7 +22,9 @@ pub(super) enum Test {
     ClientErrors,
     /// Failures and unfinished requests or connections together.
     Unfinished,
+    /// The median latency.
     Median,
+    /// The 95th percentile of the latency.
     Tail,
 }
 
@@ -44,9 +46,9 @@ impl Test {
         }
     }
 
-    /// Returns the number of consecutive intervals that never suffice for a rejection. Slow
-    /// requests get more time, because they are normal in a new process and do less harm than
-    /// errors.
+    /// Returns the number of consecutive intervals (normally one second each) that never suffice
+    /// for a rejection. Slow requests get more time, because they are normal in a new process and
+    /// do less harm than errors.
     pub(super) fn tolerated_intervals(self) -> usize {
         match self {
             Self::Errors | Self::FailedConnections | Self::ClientErrors | Self::Unfinished => 3,
@@ -64,6 +66,7 @@ impl Test {
         }
     }
 
+    /// Returns the failed share of the trials. The latency tests do not use it.
     fn failures(self, counts: &TrafficCounts) -> Proportion {
         let failed = match self {
             Self::FailedConnections => counts.failed_connections,

@@ -202,6 +202,7 @@ impl Window<'_> {
             return false;
         }
 
+        // A *gap* is the run of intervals that is left out. n intervals have n + 1 boundaries.
         let boundaries_per_gap = self.boundaries.len().min(test.tolerated_intervals() + 1);
         self.boundaries.windows(boundaries_per_gap).all(|gap| {
             let in_gap = gap[gap.len() - 1].since(&gap[0]);

@@ -29,7 +29,8 @@ impl ServiceReconciler<'_> {
         let Some(canary) = self.active_canary() else {
             return BTreeSet::new();
         };
-        // The new revision must not run until its pre-start hook has passed.
+        // The new revision must not run until its pre-start hook, a job such as a migration, has
+        // succeeded.
         if self.awaits_pre_start() {
             return BTreeSet::new();
         }
@@ -148,7 +149,8 @@ impl ServiceReconciler<'_> {
     }
 }
 
-/// Returns the number of canary slots for a step. A step without traffic prepares the next one.
+/// Returns the number of canary slots for a step: its percentage of `replicas`, rounded up. A step
+/// without traffic gets the slots of the next step that has some.
 fn slot_count(steps: &[CanaryStep], step: u8, replicas: u32) -> usize {
     let percent = steps
         .iter()

@@ -40,7 +40,8 @@ impl ServiceReconciler<'_> {
                 return;
             }
 
-            // The new revision must not run until its pre-start hook has passed.
+            // The new revision must not run until its pre-start hook, a job such as a migration,
+            // has succeeded.
             if self.awaits_pre_start() {
                 return;
             }
@@ -95,7 +96,8 @@ impl ServiceReconciler<'_> {
             .iter()
             .all(|slot| self.has_reliable_task(*slot, soft_state));
 
-        // `peer service promote` ends a step without its duration and its minimum of traffic.
+        // `peer service promote` ends a step without its duration and its minimum of traffic. That
+        // promotes the release only if the step is the last one.
         if are_serving && self.is_step_promoted(canary) {
             if let Some(canary) = self.canary_mut() {
                 canary.percent = step.percent;

@@ -9,6 +9,10 @@
 //!   while the previous batch is still being replaced.
 //! - A *surge* moves a task by starting its successor first, although the service's updates are
 //!   stop-first. Surges have their own limit.
+//!
+//! A *stop-first* successor has the desired state `Ready` until the old task has ended. A task is
+//! *serving* if it is running and its node is not down, and *unplaced* if it has no node.
+//! `self.index` keeps each slot's states, as `Mark`s, between reconciliations.
 
 use super::ignores_budget;
 use crate::ServiceReconciler;

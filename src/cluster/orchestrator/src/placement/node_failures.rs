@@ -15,8 +15,8 @@ use std::time::Duration;
 const FAILURE_PENALTY_DURATION: Duration = Duration::from_secs(10 * 60);
 
 impl ServiceReconciler<'_> {
-    /// Records the tasks that have at least one failed attempt, excluding failures caused by an
-    /// outage.
+    /// Records the tasks that have failed at least once. A failure of the engine or the machine
+    /// does not count.
     pub(crate) fn index_failures(&mut self) {
         for task in self.tasks.all() {
             let Some(status) = self.tasks.status(task.id) else {

@@ -4,6 +4,9 @@
 //! A slot's *current* task is replaced by its *successor*, and is then that task's *predecessor*. A
 //! task is *serving* if it is running and its node is not down. It has *completed* if it exited
 //! with code 0 and its spec allows that. It is *outdated* if it does not match its slot's revision.
+//!
+//! A new task must run for the *monitor period* before its slot is stable. A *rollout* is an update
+//! or a rollback.
 
 use super::{SlotVerdict, shorten_error};
 use crate::ServiceReconciler;
@@ -135,7 +138,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether it is too early for [`Self::was_predecessor_killed`]. A node reports a stop
-    /// first, and the exit code after its next listing.
+    /// first, and the exit code after it has next listed its containers.
     fn awaits_exit_code_of_predecessor(&mut self, task: &Task, soft_state: &SoftState) -> bool {
         let Some(id) = task.replaces.filter(|_| task.in_rollout) else {
             return false;

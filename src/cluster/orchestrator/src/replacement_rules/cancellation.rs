@@ -102,7 +102,8 @@ impl ServiceReconciler<'_> {
             return Some("failed repeatedly on this node");
         }
 
-        // The executor does not retry a task whose desired state is `Ready`.
+        // The desired state `Ready` means that the node only creates the container. It does not
+        // retry that after a failure.
         if successor.desired == DesiredState::Ready && self.is_terminal(successor.id) {
             return Some("could not be prepared");
         }

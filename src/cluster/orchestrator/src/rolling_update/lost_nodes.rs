@@ -105,12 +105,13 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether a task on a lost node should be replaced on another node.
     fn is_reschedulable(&self, task: &Task) -> bool {
-        // As in Swarm, such a task stays down until the spec changes.
+        // As in Swarm, a task that has used up its restarts stays down until the spec changes.
         if self.will_not_restart(task.id) && !self.awaits_update(task) {
             return false;
         }
 
-        // If the node returns, such a task continues.
+        // The task may still be running, and its restart policy forbids another one. It continues
+        // if the node returns.
         if self.must_not_run_again(task) && !self.will_not_restart(task.id) {
             probes::hit("a task that must not run again kept its slot on a lost node");
             return false;

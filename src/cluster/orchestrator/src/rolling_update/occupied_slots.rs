@@ -243,6 +243,8 @@ impl ServiceReconciler<'_> {
     fn creates_same_task(&self, old: &ServiceSpec, new: &ServiceSpec, slot: Slot) -> bool {
         // A service's labels can name its volumes, or declare that their data does not matter.
         let service = self.service.public_id();
+        // Both calls of `volume_claims` take the mode and labels from `new`, because those can
+        // change without a new task.
         let has_same_storage = old.has_local_data() == new.has_local_data()
             && old.keeps_anonymous_volumes() == new.keeps_anonymous_volumes()
             && old.volume_claims(new, service, slot) == new.volume_claims(new, service, slot);

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The progress of an active rollout in one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SlotProgress {
-    /// The rollout must wait for the slot. It waits in no other case.
+    /// The rollout must wait for the slot. No other variant delays its completion.
     Pending,
     /// The slot is updated, or cannot be updated now.
     Done,

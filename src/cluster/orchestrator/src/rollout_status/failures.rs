@@ -107,6 +107,7 @@ impl ServiceReconciler<'_> {
                 rollout.message = format!("rollback paused {reason}");
             }
             FailureAction::Rollback if let Some(target) = target => {
+                // `None`: this rollback ends no canary release.
                 self.roll_back(target, reason, None)
             }
             FailureAction::Pause | FailureAction::Rollback => {

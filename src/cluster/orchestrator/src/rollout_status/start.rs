@@ -55,7 +55,8 @@ impl ServiceReconciler<'_> {
         // `rolled_back` is set by both kinds of rollback, but an automatic one has returned above.
         let is_manual_rollback = self.service.rolled_back;
         let to_monitor = self.unproven_tasks(spec, soft_state);
-        // A pre-start hook can need a rollout just to report its state.
+        // A pre-start hook, a job that must succeed before the new tasks start, can need a rollout
+        // just to report its state.
         let has_work =
             !to_replace.is_empty() || !to_monitor.is_empty() || self.pre_start_needs_rollout();
         if !has_work && !is_manual_rollback && self.canary_in_progress().is_none() {

@@ -82,7 +82,8 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // Only the tasks of such runs have a `run`. Other tasks need no grant.
+        // Only a task of a scheduled job, a hook or a one-off command has a `run`. Other tasks need
+        // no grant.
         task.run.is_some() && !self.is_granted(task)
     }
 

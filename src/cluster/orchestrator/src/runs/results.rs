@@ -105,6 +105,7 @@ impl ServiceReconciler<'_> {
         }
 
         let lost_since = soft_state.lost_since(grant.node);
+        // Until the grace period ends, `is_overdue` sets a timer for the whole job (`None`).
         if lost_since.is_some() && !self.is_overdue(None, lost_since, LOST_NODE_GRACE) {
             return None;
         }

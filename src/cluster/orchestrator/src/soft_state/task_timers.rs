@@ -131,7 +131,8 @@ impl SoftState {
         longest_run.is_some_and(|run| run >= duration)
     }
 
-    /// Returns whether an attempt that counts against a rollout has ended. A reboot does not count.
+    /// Returns whether an attempt that counts against a rollout has ended by itself. A reboot does
+    /// not count.
     pub(crate) fn has_failed(&self, status: &TaskStatus) -> bool {
         let initial_attempt = self
             .tasks
