@@ -221,6 +221,7 @@ fn successor_revision(task: &Task, store: &Store) -> Option<RevisionId> {
         .rollout(service.id)
         .filter(|rollout| rollout.to == service.current);
 
+    // A canary release keeps the slots outside of it on the earlier, stable revision.
     stable_revision_of_slot(rollout, task.slot).or(Some(service.current))
 }
 

@@ -5,6 +5,9 @@
 //! Records travel in two ways. Their author *pushes* them at once. *Anti-entropy* repairs lost
 //! pushes, and [`deltas`] handles its responses.
 //!
+//! A *permit* lets a task with `--stop-after-disconnect` run for a limited time. A *data key*
+//! decrypts one stored value, such as a secret.
+//!
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
@@ -201,6 +204,7 @@ impl Core {
                 received,
             } => store.handle_next_page_request(from, nonce, scope, &received),
             Message::Push { mut records } => {
+                // A push has no version vector to check, so that argument is `None`.
                 replication::drop_forged_records(from, &mut records, None, cluster, outbox);
                 // Only the records that were new to this node are offered for relaying.
                 let new_records = cluster.store.handle_push(from, records, now);

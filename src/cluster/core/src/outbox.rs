@@ -60,7 +60,7 @@ pub struct Outbox {
 
     /// When to retry the outstanding writes. No write is issued until then.
     retry_at: Option<MonoTime>,
-    /// The id of the latest retry.
+    /// The id of the latest retry, or 0 if there was none.
     retry_id: u64,
     /// The error message, from a failure until its retry has succeeded.
     disk_error: Option<String>,
@@ -367,8 +367,8 @@ impl Outbox {
         });
     }
 
-    /// Releases the outputs whose writes are durable. Returns the released messages that are addressed
-    /// to this node.
+    /// Releases the outputs whose writes are durable. Returns the released messages that are
+    /// addressed to this node.
     pub fn release(&mut self) -> Vec<Loopback> {
         let oldest_outstanding = self.outstanding.front().map(|write| write.id);
         let is_durable = |id: PersistId| oldest_outstanding.is_none_or(|oldest| id < oldest);

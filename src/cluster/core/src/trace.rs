@@ -4,6 +4,8 @@
 //! instead. A *generation* is one run of the agent. The *lease* is the right to lead, and a
 //! *promise* is a vote for a candidate's *ballot*.
 //!
+//! The *data plane* forwards traffic to the tasks in a route table, its *backends*.
+//!
 //! Invariant: a trace contains no content of a secret or config, no environment, no registry
 //! credentials and no cluster key.
 

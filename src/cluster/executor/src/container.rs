@@ -229,7 +229,7 @@ impl TaskMachine {
     }
 
     /// Returns whether the container may be running: it was started and has not been observed to
-    /// end.
+    /// end. Unlike `is_listed_as_running`, this does not wait for a listing to show the start.
     pub(super) fn may_be_running(&self, ctx: &TaskContext<'_>) -> bool {
         self.may_be_running_in(ctx.containers)
     }

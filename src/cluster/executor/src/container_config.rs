@@ -84,6 +84,8 @@ pub(super) fn build_container_config(
             .as_deref()
             .map(|text| expand_template(text, &context)),
         env: env(spec, &context, named_resources),
+        // A task with a `run` belongs to a recorded run of a job, such as a one-off command. Its
+        // stdin closes when the attached client disconnects.
         stdin_once: container.open_stdin && task.run.is_some(),
         keeps_anonymous_volumes: assignment.anonymous_volumes != AnonymousVolumes::Disposable,
         host_ports: spec.host_ports().cloned().collect(),
@@ -94,14 +96,16 @@ pub(super) fn build_container_config(
         context,
     };
 
-    // Name the spec's anonymous volumes. The engine adds those of the image.
+    // Name the spec's anonymous volumes. The list of the image's volumes is empty here, because the
+    // engine adds those.
     plan.name_anonymous_volumes(&[]);
 
     expand_file_templates(&mut plan);
     plan
 }
 
-/// Returns the value of `.Service.Name`. The spec of a one-off task has the name of its owner.
+/// Returns the value of `.Service.Name`. A one-off task has a `run` and belongs to an internal job,
+/// but its spec has the name of the service for which it runs.
 fn template_service_name(assignment: &Assignment, spec: &ServiceSpec) -> String {
     match assignment.task.run {
         Some(_) => spec.name.clone(),

@@ -83,6 +83,8 @@ impl TaskMachine {
             }
             (OpKind::Create, Step::Create) => {
                 self.attempt.container.record_created();
+                // If the task keeps its anonymous volumes, a listing must first show those of its
+                // image.
                 if self.must_list_volumes(ctx) {
                     self.ops.await_listing_after(ctx.listing_count);
                 } else {
@@ -130,6 +132,7 @@ impl TaskMachine {
     /// Handles an operation whose outcome is unknown or that must eventually succeed: waits for a
     /// listing, backs off and retries.
     fn retry_with_backoff(&mut self, kind: &OpKind, error: &OpError, ctx: &mut TaskContext<'_>) {
+        // Only tests inject this deliberate bug.
         if is_injected(Bug::DuplicateAfterLostReply) && *kind == OpKind::Start {
             self.status.attempt += 1;
             self.attempt.container.record_start_abandoned();

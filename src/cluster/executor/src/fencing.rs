@@ -195,8 +195,8 @@ impl TaskMachine {
         }
     }
 
-    /// Stops the task because its permit has expired. Skips any remaining deregistration and
-    /// draining.
+    /// Stops the task because its permit has expired. It no longer waits until the task is out of
+    /// all routes (`Deregister`), nor for its open connections (`Drain`).
     pub(super) fn fence(&mut self, ctx: &mut TaskContext<'_>) {
         // The task was already stopping, so it keeps the reason for that stop.
         if matches!(self.step, Step::Deregister { .. } | Step::Drain { .. }) {

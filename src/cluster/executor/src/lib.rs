@@ -451,6 +451,7 @@ impl Executor {
         replaced.is_some_and(|replaced| replaced.is_being_stopped(self.containers_of(replaced.id)))
     }
 
+    /// Runs a task's state machine without passing it an event.
     fn advance_without_input(&mut self, task: TaskId, now: Now) {
         self.advance(task, now, |_, _| ());
     }

@@ -49,7 +49,8 @@ impl NamedResources {
             return Ok(allocated.clone());
         }
 
-        // A stop-first successor starts only after its predecessor has stopped.
+        // The desired state `Ready` shows a stop-first update: the task is prepared now, and starts
+        // only after its predecessor has stopped.
         let predecessor = match task.desired {
             DesiredState::Ready => task.replaces,
             _ => None,
@@ -143,6 +144,7 @@ impl TaskMachine {
     /// task that will restart keeps them.
     pub(super) fn can_release_named_resources(&self, containers: &TaskContainers) -> bool {
         let needs_names = match self.step {
+            // The names are allocated only after the pull, when the container is created.
             Step::Pull | Step::Removed => false,
             Step::Ended => self.desired() == DesiredState::Running && !self.status.will_not_restart,
             _ => true,

@@ -169,7 +169,8 @@ impl OpTracker {
 
 /// Returns the delay before an operation is repeated after `failed_tries` inconclusive results.
 fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
-    // The delays are 1, 3, 9 and 27 s. Their sum is enough for another task to drain and stop.
+    // `Busy` means that another container holds something that the operation needs. The delays are
+    // 1, 3, 9 and 27 s. Their sum is enough for another task to drain and stop.
     if matches!(error, OpError::Busy(_)) {
         let exponent = (failed_tries - 1).min(3);
         return Some(Duration::from_secs(3_u64.pow(exponent)));

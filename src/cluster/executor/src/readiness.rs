@@ -33,6 +33,7 @@ impl ServedPorts {
     /// Returns `None` if the task is not running and has no open port.
     pub fn of(status: &TaskStatus) -> Option<Self> {
         let is_running = status.phase == TaskPhase::Running;
+        // `open_ports` is `None` for a task with a health check.
         match &status.open_ports {
             Some(open) => (is_running || !open.is_empty()).then(|| Self::Open(open.clone())),
             None => is_running.then_some(Self::All),
@@ -53,7 +54,8 @@ pub struct ReadinessPorts {
     /// The lowest TCP ports, if `probed` would be empty because all of them are in the long ranges
     /// that [`probed_ports`] omits. They are probed only while the task starts.
     probed_at_start_only: BTreeSet<u16>,
-    /// The ports that the service's other tasks have open. `None` if none of them is running.
+    /// The ports that the service's other tasks have open. `None` if none of them is running, and
+    /// an empty set if they run with all ports closed.
     served: Option<BTreeSet<u16>>,
     /// True if the service publishes a UDP port. See [`crate::route_wait`].
     pub(super) has_udp_port: bool,

@@ -107,6 +107,7 @@ impl RestartHistory {
             return false;
         }
 
+        // A window of zero means no window, so all restarts count.
         let used = if policy.window.is_zero() {
             u64::from(restarts)
         } else {

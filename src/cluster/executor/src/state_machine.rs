@@ -173,6 +173,7 @@ impl TaskMachine {
             attempt: AttemptState::new(ImageState::MustPull),
             ops: OpTracker::default(),
             stale_containers: StaleContainers::default(),
+            // There has been no listing yet, so a container may have ended unobserved.
             had_outage: true,
             restart_history: RestartHistory::default(),
             restart_at: None,
@@ -200,6 +201,7 @@ impl TaskMachine {
         new.readiness.keep_all_closed(&assignment.readiness);
 
         // Other nodes may not have the change that removes the last port or route yet.
+        // `ingress` therefore stays set, so that the task is still deregistered before it stops.
         new.ingress |= assignment.ingress;
 
         if new.spec.is_some() {

@@ -100,6 +100,7 @@ impl TaskMachine {
     /// releases the task's addresses.
     fn forget_exited_process(&mut self, ctx: &TaskContext<'_>) {
         let has_listing = self.step != Step::AwaitListing;
+        // `is_stopping` means that the phase is `Failed` and the status still has a pid.
         if self.status.is_stopping() && has_listing && !self.is_listed_as_running(ctx) {
             self.status.pid = None;
         }

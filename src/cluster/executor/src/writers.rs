@@ -90,14 +90,16 @@ impl Executor {
     }
 }
 
-/// Returns the service for which a task uses its volumes.
+/// Returns the service for which a task uses its volumes. A one-off task with a `volume_owner`
+/// counts as a task of that service, so the two never share a volume.
 fn service_of_volumes(assignment: &Assignment) -> ServiceId {
     assignment.volume_owner.unwrap_or(assignment.task.service)
 }
 
 impl TaskMachine {
     /// Returns whether a created container must be listed before it counts as prepared. Only a
-    /// listing shows the volumes of its image, which must be bound before the start.
+    /// listing, the engine's report of its containers, shows the volumes of its image. They must be
+    /// bound (recorded as being on this node) before the start.
     pub(super) fn must_list_volumes(&self, ctx: &TaskContext<'_>) -> bool {
         let assignment = self.assignment.as_ref();
         let keeps_volumes = assignment

@@ -8,6 +8,9 @@
 //! Promises are persisted, so they also bind the voter after a restart. Grants are not persisted. A
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
+//!
+//! The *voter set* lists the voters, and its id orders its versions. An *epoch* begins when an
+//! operator forces a new voter set, and supersedes all earlier epochs.
 
 use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
 use peer_model::command_log::LogPosition;
@@ -29,7 +32,7 @@ pub(super) struct Grant {
 }
 
 impl Grant {
-    /// Returns the grant that a restarted voter must assume (the boot wait), or `None` if it has
+    /// Returns the grant that a restarted voter must assume (the *boot wait*), or `None` if it has
     /// never made a promise.
     ///
     /// The previous process may have issued a grant just before it ended, so the assumed grant has

@@ -75,17 +75,22 @@ pub struct Node {
     /// True if the node was removed from the cluster.
     pub removed: bool,
     generation: u32,
+    /// How much faster than true time the node's clock runs, in parts per million.
     drift_ppm: i64,
+    /// The true time of the latest start.
     booted_at: u64,
+    /// The node's own clock at that start.
     booted_local: u64,
     paused_until: u64,
     /// The first unfinished write, followed by the outputs that wait for it.
     pending_outputs: VecDeque<Output>,
+    /// True while the first of `pending_outputs` is being written.
     writing: bool,
     wake_at: Option<u64>,
 }
 
 impl Node {
+    /// Converts the true time to the node's drifting clock. `true_time` is the inverse.
     fn local_time(&self, now: u64) -> MonoTime {
         let rate = (1_000_000 + self.drift_ppm) as u128;
         MonoTime(self.booted_local + (u128::from(now - self.booted_at) * rate / 1_000_000) as u64)
@@ -107,6 +112,7 @@ pub struct Checker {
     pub last_leader: Option<(usize, Term)>,
     /// All committed voter sets, in order.
     pub committed: Vec<VoterSet>,
+    /// The voters of each voter set id that any node has written.
     written: BTreeMap<VoterSetId, BTreeSet<NodeId>>,
     /// The first invariant violation.
     pub violation: Option<String>,
@@ -188,6 +194,7 @@ pub struct World {
     pub unreliable_membership: bool,
     /// The blocked links, as (sender, receiver).
     pub blocked_links: BTreeSet<(usize, usize)>,
+    /// The scheduled events, by their time and then by the order of scheduling.
     events: BTreeMap<(u64, u64), Event>,
     next_event_id: u64,
 }
@@ -304,6 +311,7 @@ impl World {
     pub fn crash(&mut self, index: usize) {
         let write_lost = self.chance(50);
         let node = &mut self.nodes[index];
+        // A write that is in progress and is not lost still reaches the disk.
         if let (true, false, Some(Output::Persist(durable))) =
             (node.writing, write_lost, node.pending_outputs.front())
         {
@@ -320,6 +328,7 @@ impl World {
     pub fn restore_disk(&mut self, index: usize) {
         self.crash(index);
         let node = &mut self.nodes[index];
+        // The index after the last snapshot leaves the disk as it is.
         let snapshot_index = self.rng.random_range(0..=node.snapshots.len());
         if let Some(disk) = node.snapshots.get(snapshot_index) {
             node.disk = disk.clone();
@@ -463,6 +472,7 @@ impl World {
         for to in 0..self.nodes.len() {
             if to != from && self.chance(50) {
                 let at = self.now + self.rng.random_range(MS..3 * SECOND);
+                // This message stands in for the store, because its handler only adopts the set.
                 let message = LeaseMessage::StaleVoterSet {
                     voter_set: voter_set.clone(),
                 };
@@ -502,6 +512,7 @@ impl World {
     }
 
     fn transmit(&mut self, from: usize, to: NodeId, message: LeaseMessage) {
+        // This is the inverse of `node_id`.
         let to = to.as_u128() as usize - 1;
         let message = Box::new(message);
         if to == from {

@@ -160,6 +160,7 @@ pub struct Lease {
     campaign: CampaignSchedule,
     /// The highest round that this node has used or seen in any message.
     highest_round: u64,
+    /// Whether the caller currently allows a change of the voter set.
     change_gate: ChangeGate,
 
     leader_hint: Option<LeaderHint>,

@@ -96,7 +96,8 @@ impl Lease {
         self.observe_log_term(log.last.term, now);
         self.resume_campaign_if_caught_up(now);
 
-        // A retiring leader waits for its last entry to be committed.
+        // A retiring leader, which is to leave the voter set, waits for its last entry to be
+        // committed.
         if self.is_retiring() {
             self.reconfigure(now);
         }

@@ -297,6 +297,7 @@ impl Lease {
         if !leading.has_acquired_lease() {
             self.campaign.record_failure();
         }
+        // A change of the voter set may have cost the majority, so return to the earlier voters.
         self.revert_pending_change();
         self.restore_fallback();
         self.step_down(now);
@@ -318,6 +319,7 @@ impl Lease {
         let wait = self
             .jitter
             .optional_delay(self.timing.resend_interval() * 2);
+        // `step_down` schedules the next campaign from the time that it is given.
         self.step_down(now + wait);
     }
 

@@ -29,6 +29,8 @@ impl DeltaPurpose {
     ///
     /// [`Message::DeltaRequest`]: peer_model::wire::message::Message::DeltaRequest
     pub fn of(nonce: u64, is_reverse: bool) -> Self {
+        // Only anti-entropy uses the nonce 0. With any other nonce, `is_reverse` marks the request
+        // for a snapshot.
         match (nonce, is_reverse) {
             (0, _) => Self::AntiEntropy,
             (_, false) => Self::CatchUp,
@@ -55,8 +57,8 @@ impl Core {
 
     /// Sends `from` the records that it lacks, given its `versions` within `scope`.
     ///
-    /// `is_reverse` is true if the request is itself the response to a request of this node. It
-    /// then causes no further request.
+    /// In anti-entropy, `is_reverse` is true if the request is itself the response to a request of
+    /// this node. It then causes no further request. `DeltaPurpose::of` has its other meaning.
     pub(super) fn on_delta_request(
         &mut self,
         from: NodeId,

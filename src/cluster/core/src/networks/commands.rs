@@ -3,6 +3,9 @@
 //! The *cluster network* is the tunnel between the nodes, over which overlay networks span the
 //! cluster. A *node-local* network does not use it. The *ingress* network carries published ports
 //! between nodes. A *standalone* container is one that is not a task.
+//!
+//! A `define_` function returns a command's `Definition`: its name in the audit log, and the
+//! validation that the leader runs.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::command::definition::Definition;

@@ -35,7 +35,8 @@ use peer_model::trust::{Admission, Role};
 use std::collections::BTreeMap;
 use voters::remaining_voters;
 
-/// Defines a change of a node's availability, labels, name or role.
+/// Defines a change of a node's availability, labels, name or role. A setting that is `None` stays
+/// as it is. If `version` is given, the node's spec must still have that version.
 pub fn define_update<'a>(
     id: NodeId,
     version: Option<Hlc>,
@@ -52,6 +53,7 @@ pub fn define_update<'a>(
         let key_changes = key_holders::access_changes(id, access, cluster);
         let key_warnings = key_holders::access_warnings(id, access, cluster, context.now.wall);
 
+        // `with` adds further changes, and their warnings, to the same write.
         let write = update(id, version, availability, labels.cloned(), cluster)?
             .with(rename(id, name.map(str::to_owned), cluster), Vec::new())
             .with(key_changes, key_warnings);

@@ -2,6 +2,8 @@
 //!
 //! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A private port
 //! is *unmatched* on a node if its option `listen` matches no address of that node.
+//!
+//! A node's *description* is the replicated record in which it reports its facts and problems.
 
 use crate::cluster::ClusterState;
 use crate::nodes::own_problems;
@@ -53,6 +55,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 
     let hostname = query.hostname(query.cluster.me());
+    // This node also reports the problems that its description does not have, or not yet.
     let mut own = query.observed_problems();
     own.extend(own_problems::failing_disk(query));
     own.extend(own_problems::unconfirmed_volumes(query));
@@ -66,6 +69,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 fn duplicate_hostnames(nodes: &[NodeView], conditions: &mut Vec<Condition>) {
     let mut by_hostname: BTreeMap<String, Vec<&NodeDescription>> = BTreeMap::new();
     for node in nodes {
+        // A node is live if it is `Alive` or `Suspect`.
         if node.liveness <= Liveness::Suspect
             && let Some(description) = &node.description
         {

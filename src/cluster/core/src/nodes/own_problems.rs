@@ -43,8 +43,9 @@ pub fn failing_disk(query: &Query<'_>) -> Option<NodeProblem> {
     ))
 }
 
-/// Reports the volumes on which no task starts, because no quorum has confirmed them since the
-/// machine booted.
+/// Reports the volumes on which no task starts, because no quorum has confirmed since the machine
+/// booted that they are still on this node. A *binding* is the record that names the node of a
+/// volume.
 pub fn unconfirmed_volumes(query: &Query<'_>) -> Option<NodeProblem> {
     if !query.binding_check.is_overdue() {
         return None;
@@ -112,7 +113,8 @@ fn waiting_voter(query: &Query<'_>) -> Option<NodeProblem> {
     ))
 }
 
-/// Reports the changes that this node had applied, and that a forced recovery discarded.
+/// Reports the changes that this node had applied, and that a forced recovery (`peer cluster
+/// recover` after the loss of the quorum) discarded.
 fn discarded_changes(query: &Query<'_>) -> Option<NodeProblem> {
     let discarded = query.cluster.discarded.recent(query.now.wall);
     let latest = discarded.last()?;

@@ -5,6 +5,8 @@
 //! members that it regularly probes and replicates to.
 //!
 //! The *driver* is the code that performs the core's I/O. The failure detector follows SWIM.
+//!
+//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::view::{HealthView, MemberHealth, NodeView};

@@ -68,6 +68,7 @@ impl Core {
             Key::NodeDescription(node) if node == members.me() => {
                 self.description.write(store, now)
             }
+            // The same holds for its attachments, which list its containers that are not tasks.
             // After the disk was restored, a record from an earlier run may arrive.
             Key::Attachments(node) if node == members.me() => {
                 self.description.write_attachments(store, now)
@@ -81,6 +82,7 @@ impl Core {
                     }
                 }
             }
+            // A node's admission is the record that holds its role.
             Key::Admission(node) => self.update_role(node, now),
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
             // The cluster has started to use a feature, which this agent may be too old for.
@@ -98,6 +100,7 @@ impl Core {
     pub(crate) fn update_role(&mut self, node: NodeId, now: Now) {
         let has_changed = self.cluster.update_role(node, now.mono);
         if has_changed {
+            // These two components treat a new role like a change of the node's spec.
             self.changes.record_changed(&Key::NodeSpec(node));
             self.leader.record_changed(&Key::NodeSpec(node));
             self.routes.node_changed(node, &self.cluster.store);
@@ -145,6 +148,8 @@ impl Core {
         self.outbox.announce_change(Change::Keyring);
     }
 
+    /// Updates only the keyring, which holds the cluster keys. Unlike `refresh_keys`, it notifies
+    /// no other component.
     pub(super) fn refresh_keyring(&mut self) {
         let role = self.cluster.role(self.cluster.me());
         self.cluster.keys.refresh(&self.cluster.store, role);

@@ -198,7 +198,8 @@ fn networks_of(revision: RevisionId, cluster: &ClusterState) -> Vec<ObjectId> {
     }
 }
 
-/// Returns which addresses a service needs, or `None` while its spec is missing.
+/// Returns which addresses a service needs, or `None` while its spec is missing. The spec is in a
+/// *revision*, a separate record for each of its versions.
 fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {
     let revision = service.current;
     let spec = cluster.specs.get(revision)?;

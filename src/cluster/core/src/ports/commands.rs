@@ -116,6 +116,7 @@ fn check_port_is_free(
 ) -> Result<(), RequestError> {
     // If several services have the port, pick one in ingress mode, which always conflicts.
     let others = users.others_on((port.protocol, port.published), id);
+    // The key is `false` for that mode, and `false` sorts first.
     let Some((other, mode)) = others.min_by_key(|(_, mode)| *mode != PublishMode::Ingress) else {
         return Ok(());
     };
@@ -212,7 +213,7 @@ pub fn check_cluster_ports(
 }
 
 /// Returns the number of separate ingress ports. A group of [`ServiceSpec::port_groups`] counts as
-/// one.
+/// one. SCTP ports and ports without a number are not routed, and do not count.
 fn count_ingress_ports(spec: &ServiceSpec, ports: &[PublishedPort]) -> usize {
     spec.port_groups(ports)
         .iter()

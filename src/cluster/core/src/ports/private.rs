@@ -3,6 +3,8 @@
 //! A port is *private* if its options `listen` or `allow` restrict who can reach it. These
 //! restrictions are labels, so they belong to a revision. A rollback restores those of its target,
 //! and a client that does not know the labels can drop them.
+//!
+//! A *revision* is one version of a service's spec.
 
 use crate::canary::commands::replaced_specs;
 use crate::cluster::{Members, SpecCache, StoreExt};
@@ -28,6 +30,8 @@ pub fn check_rollback_target(
     store: &Store,
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
+    // An automatic rollback needs a canary release or that failure action. It also needs an update
+    // that replaces a live task, which `replaced_specs` shows.
     let rolls_back = new.canary.is_some() || new.update.failure_action == FailureAction::Rollback;
     if !rolls_back || replaced_specs(service, new, store, specs).next().is_none() {
         return Ok(());

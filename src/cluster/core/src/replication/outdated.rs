@@ -96,6 +96,7 @@ impl DiskAge {
             self.keep_records(outbox);
         } else if self.request_at <= now && !cluster.store.is_receiving_delta(now) {
             self.request_at = now + RETRY_INTERVAL;
+            // The nonce identifies the response. 0 is reserved for anti-entropy.
             let nonce = rng.random_range(1..u64::MAX);
             cluster.store.request_snapshot(leader, nonce);
         }
@@ -204,6 +205,7 @@ impl DiskAge {
             .filter(|(task, _)| store.task(*task).is_some())
             .map(|(task, status)| (Key::TaskStatus(task), status))
             .collect();
+        // They are written again, under `Term::ZERO` like every write that needs no leader.
         store.write(statuses, Term::ZERO, now);
 
         outbox.notice(Notice::RecordsDiscarded {

@@ -278,7 +278,8 @@ fn may_predate_role(record: &Record, store: &Store) -> bool {
         return false;
     };
 
-    // A key rotation also rewrites the admission.
+    // The admission holds the node's role. A key rotation also rewrites it, so its timestamp alone
+    // does not show a change of the role.
     let has_changed_role =
         matches!(&admission.value, Some(Value::Admission(value)) if value.has_changed_role);
     has_changed_role && record.stamp.hlc < admission.stamp.hlc
@@ -287,6 +288,7 @@ fn may_predate_role(record: &Record, store: &Store) -> bool {
 /// Requests all records of the leader, if there is one.
 fn request_snapshot(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoTime) {
     if let Some((leader, _)) = cluster.leader(now) {
+        // The nonce identifies the response. 0 is reserved for anti-entropy.
         let nonce = rng.random_range(1..u64::MAX);
         cluster.store.request_snapshot(leader, nonce);
     }

@@ -81,7 +81,8 @@ enum Stage {
         fingerprint: Option<Fingerprint>,
         reply_kind: ReplyKind,
     },
-    /// The entry `index` is applied. Waits for a second copy, if the cluster has a single voter.
+    /// The entry `index` is applied, and `persist` is this node's disk write of it. Waits for a
+    /// second copy, if the cluster has a single voter.
     Applied {
         receipt: WriteReceipt,
         reply_kind: ReplyKind,
@@ -254,6 +255,7 @@ impl OpenRequests {
         self.enter(id, Stage::Local { persist, warnings }, now + DISK_TIMEOUT);
     }
 
+    /// Puts a request into `stage`, which ends at `deadline` at the latest.
     fn enter(&mut self, id: RequestId, stage: Stage, deadline: MonoTime) {
         self.requests.insert(id, OpenRequest { stage, deadline });
     }
@@ -353,7 +355,8 @@ impl OpenRequests {
         };
         self.requests.remove(&id);
 
-        // Otherwise the command may have been decided, but the log no longer keeps that reply.
+        // With any outcome but `Decided`, the command may have been decided, but the log no longer
+        // keeps that reply.
         let Outcome::Decided {
             index,
             reply: bytes,

@@ -8,6 +8,8 @@
 //! A request *is open* until it has an outcome. That is unrelated to the keyring's `open`, which
 //! decrypts a *sealed* value.
 //!
+//! A *fingerprint* shows whether a retry with the same id is really the same request.
+//!
 //! # Invariants
 //!
 //! - A request is sealed under the cluster key, and is on disk before the client's reply.
@@ -152,6 +154,7 @@ impl RequestQueue {
         Ok(command)
     }
 
+    /// Fails if the queue is full, or if an open request changes one of the same records.
     fn check_room_for(&self, new: &Item) -> Result<(), QueueError> {
         // The client has based the second request on a state without the first one.
         let same_object = self
@@ -308,6 +311,7 @@ impl RequestQueue {
         };
     }
 
+    /// Sends the item `number` to the leader. The disk must already record it as sent.
     fn submit(&mut self, number: u64, cluster: &mut ClusterState, outbox: &mut Outbox, now: Now) {
         self.replay = Replay::Idle;
         let Some(Item {

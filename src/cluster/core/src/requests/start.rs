@@ -2,6 +2,10 @@
 //!
 //! [`route`] decides whether this node carries out the request by itself, or sends it to the leader
 //! as a command.
+//!
+//! A *barrier* waits until there is a leader with a quorum. A *ticket* identifies a write across a
+//! client's retries, and its `since` is set once an attempt may have been sent. A *fingerprint*
+//! shows whether a retry is really the same request.
 
 use super::dispatch::{LocalWrite, Route, route};
 use super::open::{self, Recovery, Submission};
@@ -96,7 +100,7 @@ impl Core {
         open::reply(id, Ok(receipt), &mut self.outbox);
     }
 
-    /// Starts a forced recovery.
+    /// Starts a forced recovery, which replaces the voters after the quorum was lost.
     fn start_recovery(
         &mut self,
         id: RequestId,
@@ -135,6 +139,7 @@ impl Core {
             LocalWrite::RemoveQueued(command) => {
                 warnings.extend(self.requests.queue.remove(command, &mut self.outbox)?);
             }
+            // This changes no object. It only records the access for the audit log.
             LocalWrite::Access { action, object } => {
                 if let Some(actor) = actor {
                     let audit = AuditDraft::new(action.to_owned(), &actor);

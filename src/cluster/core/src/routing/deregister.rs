@@ -319,6 +319,7 @@ fn withdrawing_records(task: TaskId, store: &Store) -> Vec<&Record> {
 }
 
 /// Returns true if a member may still send connections to a task, and must therefore confirm.
+/// `Away` means that its agent has stopped gracefully.
 fn may_still_route(member: &Member, now: MonoTime) -> bool {
     match member.liveness {
         Liveness::Alive | Liveness::Suspect => true,

@@ -3,6 +3,9 @@
 //! The rank is a [`Liveness`]: a replica with a worse one is used only if the service has no better
 //! replica. It starts as the liveness of the task's node, and three rules can lower it:
 //! [`liveness_of`], [`task_liveness`] and [`routing_rank`].
+//!
+//! From best to worst, the order is `Alive`, `Suspect`, `Away` and `Down`, so `max` selects the
+//! worse of two values.
 
 use super::{Routes, canary_of, previous_targets};
 use crate::cluster::{ClusterState, StoreExt};

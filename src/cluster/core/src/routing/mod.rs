@@ -116,7 +116,8 @@ pub struct Routes {
 
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
-    /// See [`peer_routing::MeshEvent::DirectPortsBlocked`].
+    /// The direct ports of each node that this node cannot connect to. See
+    /// [`peer_routing::MeshEvent::DirectPortsBlocked`].
     blocked_direct_ports: BTreeMap<NodeId, BTreeSet<u16>>,
     /// The nodes whose description had a traffic problem when it last changed.
     impaired: BTreeSet<NodeId>,
@@ -124,7 +125,7 @@ pub struct Routes {
     withdrawn: BTreeSet<NodeId>,
     /// The nodes whose description showed a shutdown when it last changed.
     shutting_down: BTreeSet<NodeId>,
-    /// The nodes that do not respond to the router's probes.
+    /// The nodes that do not respond to probes on the cluster network.
     pub unreachable: BTreeSet<NodeId>,
     /// Why the router cannot apply its table.
     pub network_failure: Option<String>,
@@ -243,7 +244,7 @@ impl Routes {
         self.network.as_ref().map(NetworkRoutes::table)
     }
 
-    /// Returns a local task's addresses on the networks that the router serves.
+    /// Returns a local task's addresses on the networks in the network table.
     pub fn network_addresses(&self, task: TaskId, store: &Store) -> Vec<Ipv4Addr> {
         let Some(table) = self.network_table() else {
             return Vec::new();

@@ -438,6 +438,7 @@ fn traffic_split(service: ServiceId, store: &Store) -> Option<TrafficSplit> {
 /// Returns the kind of the tunnels. Returns `None` until the cluster's settings have arrived,
 /// because a joining node must not assume the default.
 fn transport(store: &Store) -> Option<Transport> {
+    // Only the presence of the cluster's settings matters here.
     store.get(&Key::Cluster)?;
 
     if store.network_settings().encrypted {

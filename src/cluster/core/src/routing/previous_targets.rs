@@ -65,6 +65,7 @@ pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<Target
     }
 
     for revision in recent_revisions(service.id, store) {
+        // A predecessor is a removed service that had the same name, and therefore the same id.
         if revision == service.current || service.is_revision_of_predecessor(revision) {
             continue;
         }
@@ -73,7 +74,8 @@ pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<Target
             continue;
         };
 
-        // The targets of another release may lead to anything in this task's container.
+        // This revision describes another container than the task has, so its targets may lead to
+        // anything there.
         if spec.needs_replacement(own_spec) {
             continue;
         }

@@ -4,6 +4,9 @@
 //! The *route table* has the backends of the published ports and HTTP routes. The *network table*
 //! has the addresses and names on cluster networks. One of those is the *ingress* network, which
 //! carries published ports between nodes.
+//!
+//! `self.router` computes the route table. A *frontend* is a published port or the destination of
+//! an HTTP route. Both tables share one version counter.
 
 use super::network::NetworkUpdate;
 use super::previous_targets::last_converged_revision;
@@ -207,7 +210,8 @@ impl Routes {
         self.router.update(id, &published, endpoints.into_iter())
     }
 
-    /// Removes all routes of a service. Returns true if the table has changed.
+    /// Removes all routes of a service, by an update without ports and backends. Returns true if
+    /// the table has changed.
     fn remove_routes(&mut self, service: ServiceId) -> bool {
         self.router
             .update(service, &ServicePorts::default(), std::iter::empty())

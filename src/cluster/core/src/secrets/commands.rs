@@ -272,6 +272,7 @@ fn write(object: Object) -> ValidatedWrite {
     ValidatedWrite::put(object.public_id(), key, Value::Object(object))
 }
 
+/// Checks the size limits of the content and of the spec, which holds the labels.
 fn check_size(kind: ObjectKind, spec_json: &str, content_len: usize) -> Result<(), RequestError> {
     if content_len > kind.max_bytes() {
         return Err(RequestError::DataTooLarge(kind));

@@ -12,6 +12,10 @@
 //! taken, or a reference to a removed secret. The conversion keeps that state, because its tasks
 //! already run.
 //!
+//! A *rollout* replaces the tasks of the revision `from` with those of `to`. A `Rejection`
+//! describes the failed update. A `Restriction` records that a change has closed ports, or limited
+//! the access to them.
+//!
 //! Invariant: the result has the same ports and `Restriction` that an agent of version 1 derives.
 
 use crate::cluster::{ClusterState, SpecCache};
@@ -52,6 +56,7 @@ fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedSe
         return None;
     };
     let restored = restored_revision(stored, rollout)?;
+    // The conversion waits until the record of the restored revision has arrived.
     store.revision(id, restored)?;
 
     let closed = specs
@@ -70,6 +75,7 @@ fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedSe
         message: rollout.message.clone(),
         cause: cause.unwrap_or_else(|| rollout.message.clone()),
         pre_start: stored.pre_start,
+        // The canary's outcome counts only if the rollback has rejected that release.
         canary_outcome: rollout
             .rejection_reason()
             .and(canary)

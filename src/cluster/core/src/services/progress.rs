@@ -16,7 +16,8 @@ use peer_model::services::Service;
 use peer_model::services::progress::{Progress, RolloutVerdict};
 
 impl Query<'_> {
-    /// Returns the verdicts on the service's latest change.
+    /// Returns the two verdicts on the service's latest change: one on its rollout, and one on its
+    /// tasks.
     pub(crate) fn service_progress(&self, service: &Service) -> ServiceProgress {
         let revision = service.requested().number();
         let Some(progress) = self.latest_progress(service) else {
@@ -110,6 +111,7 @@ impl Query<'_> {
         if current.routes != earlier.routes {
             return false;
         }
+        // The mode includes the number of replicas.
         if current.mode == earlier.mode {
             return true;
         }

@@ -191,7 +191,8 @@ impl Query<'_> {
         Some(rollout)
     }
 
-    /// Returns a service's name and the change id of its requested revision.
+    /// Returns a service's name and the change id, as events show it, of its *requested* revision:
+    /// the one that an operator selected last, even if it was rolled back automatically.
     pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
         let service = self.cluster.store.service(id)?;
         let change = cluster_events::change_id(service.requested());
@@ -199,7 +200,8 @@ impl Query<'_> {
     }
 }
 
-/// Identifies one run of a job. Without recorded runs, each revision is one run.
+/// Identifies one run of a job. Only a job that keeps a record of its runs, such as a scheduled
+/// one, numbers them. For any other, `number` is `None`, and each revision is one run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RunKey {
     revision: RevisionId,

@@ -129,7 +129,7 @@ impl LiveTask<'_> {
             return TaskHealth::GaveUp(self.obstacle(cause, fix));
         }
 
-        // The node's last status is outdated.
+        // The node is unavailable, so the status that it last reported is outdated.
         if let Some(problem) = self.query.unavailability(node) {
             let reason = self.query.data_wait_reason(self.task);
             let reason = reason.unwrap_or_else(|| problem.to_owned());
@@ -179,6 +179,7 @@ impl LiveTask<'_> {
     /// Returns true if the node of one of the task's volumes does not meet its placement rules.
     fn placement_excludes_data(&self) -> bool {
         let ClusterState { store, specs, .. } = self.query.cluster;
+        // A claim is a volume that ties the task to a node. The volume's binding names that node.
         let claims = specs.claims(self.task, store);
 
         claims

@@ -136,7 +136,8 @@ impl<'a> Query<'a> {
             .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process)
     }
 
-    /// Returns true if the task has not ended, and its restart policy allows no replacement.
+    /// Returns true if the task has not ended, and its restart policy allows no replacement. Unlike
+    /// `is_lost`, this does not depend on the state of its node.
     pub(crate) fn is_irreplaceable(&self, task: &Task) -> bool {
         let ClusterState { store, specs, .. } = self.cluster;
         let status = store.status_of(task);
@@ -207,7 +208,8 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Returns the run permits of this node's tasks.
+    /// Returns the run permits of this node's tasks. A permit is the leader's time-limited
+    /// permission, which a task with `--stop-after-disconnect` needs to run.
     pub fn run_permits(&self) -> Vec<RunPermit> {
         let ClusterState { store, specs, .. } = self.cluster;
         let mut permits = Vec::new();

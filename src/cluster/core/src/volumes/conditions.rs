@@ -99,6 +99,7 @@ fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let hostname = &view.hostname;
     let kind = ConditionKind::VolumeUnavailable;
 
+    // This placeholder means that an operator must still select the node that has the data.
     if node == UNSELECTED_NODE {
         let cause = format!("a task needs it, but {UNSELECTED_CAUSE}");
         return Some(Condition::error(
@@ -171,6 +172,7 @@ fn long_hold(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let coordinator = query.hostname(hold.node);
 
     let description = query.cluster.store.description(hold.node);
+    // A new `boot_id` shows that the coordinator has restarted since it requested the hold.
     let is_same_agent = description.is_some_and(|node| node.boot_id == hold.boot_id);
     if !is_same_agent || !query.cluster.members.is_reachable(hold.node) {
         return Some(Condition::error(

@@ -33,7 +33,9 @@ impl Query<'_> {
         bindings.filter(is_local).cloned().collect()
     }
 
-    /// Returns the volumes that a task claims, whether or not they are bound.
+    /// Returns the volumes that a task claims, whether or not they are bound. Unlike
+    /// `specs.claims`, this includes a volume whose binding of that name belongs to another
+    /// service.
     pub fn claims(&self, task: TaskId) -> Vec<VolumeClaim> {
         let ClusterState { store, specs, .. } = self.cluster;
         match store.task(task) {
@@ -67,6 +69,7 @@ impl Query<'_> {
     fn has_kept_volumes(&self, task: &Task) -> bool {
         let ClusterState { store, specs, .. } = self.cluster;
         let service = store.service(task.service);
+        // Only the internal job of a hook or a command has an owner: the service for which it runs.
         if service.is_some_and(|service| service.owner.is_some()) {
             return false;
         }
@@ -84,6 +87,7 @@ impl Query<'_> {
             .tasks_on(self.cluster.me())
             .filter(|task| task.desired.is_live())
             .flat_map(|task| specs.claims(task, store))
+            // A volume that names a device or a host path gets its data from there.
             .any(|claim| claim.name == name && !claim.has_device)
     }
 }

@@ -43,7 +43,8 @@ pub fn check_writers(
             continue;
         }
 
-        // An owned job has the volumes of its owner, which is checked itself.
+        // The internal job of a hook or a one-off command has the volumes of the service that owns
+        // it, which is checked itself.
         if service.owner.is_some() {
             continue;
         }
@@ -161,10 +162,13 @@ fn split_volume(
     nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Option<String> {
     for (writer, other) in [(first, second), (second, first)] {
+        // A plain claim has no template in its name, and its data is in the volume itself. It
+        // `binds` if its task must not start before the volume is bound.
         let claims = writer.plain_claims().into_iter().filter(VolumeClaim::binds);
         // `directory_of` recognizes the claims of host directories, which do not count.
         for claim in claims.filter(|claim| directory_of(&claim.name).is_none()) {
             let name = claim.name;
+            // A global service has its own copy of the volume on each node.
             let is_per_node = other.per_node_volumes().contains(name.as_str());
             if is_per_node || (has_claim(other, &name) && are_kept_apart(writer, other, nodes)) {
                 return Some(name);

@@ -36,6 +36,7 @@ impl TaskMachine {
     /// Replaces the status with `stored` and returns true, if `stored` is later and the containers
     /// have not been listed yet.
     pub(crate) fn resume_from(&mut self, stored: &TaskStatus) -> bool {
+        // `stored` is later if a change from it to the current status would be a step back.
         let is_later =
             stored.node == self.status.node && !status_moves_forward(stored, &self.status);
         if self.step != Step::AwaitListing || !is_later {
@@ -89,8 +90,9 @@ impl TaskMachine {
         self.disconnect_timeout().filter(|_| is_implied)
     }
 
-    /// Returns whether the container exited before the stored permit expired. A later exit may be
-    /// the response to the watchdog's stop signal, so it is no success, whatever its code.
+    /// Returns whether the container exited before the stored permit expired. A watchdog stops a
+    /// container whose permit expires while the agent is down. A later exit may be the response to
+    /// that signal, so it is no success, whatever its code.
     fn has_exited_under_permit(&self, ctx: &TaskContext<'_>) -> bool {
         let Some(ContainerState::Exited { at, .. }) = self.container_state(ctx.containers) else {
             return false;

@@ -137,7 +137,8 @@ impl TaskMachine {
     /// up.
     pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.cancel_restart_if_stopping();
-        // The container must be certainly stopped before the task restarts or is removed.
+        // The container must be certainly stopped before the task restarts or is removed. A late
+        // start is a start operation that the engine may still execute.
         if self.may_start_late(ctx) {
             self.prevent_late_start(ctx);
             return Flow::Wait;
@@ -162,6 +163,7 @@ impl TaskMachine {
             DesiredState::Ready | DesiredState::Shutdown => {}
         }
 
+        // Stale containers are those that are queued for removal.
         self.remove_stale_container(ctx);
         let is_cleaned_up = self.stale_containers.is_empty() && self.can_send_op(ctx);
         if self.is_marked_for_removal() && is_cleaned_up {

@@ -55,6 +55,7 @@ impl TaskMachine {
     /// Schedules the next attempt, or records that there will be none.
     fn apply_restart_policy(&mut self, policy: &RestartPolicy, ctx: &TaskContext<'_>) {
         let assignment = self.assignment.as_ref();
+        // The leader has evicted the task from this node, so it must not restart here.
         if assignment.is_some_and(|assignment| assignment.task.is_evicted) {
             self.status.will_not_restart = true;
             return;
@@ -67,6 +68,8 @@ impl TaskMachine {
         let interruption = self.attempt.interruption();
         let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
 
+        // Attempts count from 0, so `attempt` is the number of restarts. `outage_restarts` counts
+        // those after any interruption, including fencing.
         let outcome = AttemptOutcome {
             restarts: self
                 .status

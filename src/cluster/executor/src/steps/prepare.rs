@@ -31,6 +31,7 @@ impl TaskMachine {
         if self.show_blocker(|assignment| &assignment.create_blocked) {
             return Flow::Wait;
         }
+        // Swarm stores such a spec but cannot run it, so every task is rejected.
         if let Some(reason) = &spec.task.container.rejection {
             self.reject(reason, ctx);
             return Flow::Continue;
@@ -81,8 +82,8 @@ impl TaskMachine {
         self.create_container(ctx)
     }
 
-    /// Allocates the task's named resources and sends the create operation. Rejects the attempt
-    /// if the resources are not available.
+    /// Allocates the task's named resources, such as GPUs, and sends the create operation. Rejects
+    /// the attempt if the resources are not available.
     fn create_container(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         let (Some(spec), Some(assignment)) = (self.spec(), &self.assignment) else {
             return Flow::Wait;
@@ -110,7 +111,8 @@ impl TaskMachine {
     pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.advance_phase(TaskPhase::Ready, "prepared", ctx);
 
-        // The client of a command needs the container's id to attach before the start.
+        // The client of a one-off command needs the container's id to attach before the start. Such
+        // a task has a `run`, like every task of a job that records its runs.
         let assignment = self.assignment.as_ref();
         if assignment.is_some_and(|assignment| assignment.task.run.is_some()) {
             self.record_container(ctx);

@@ -6,6 +6,9 @@
 //! - `open_ports`: the open ports of a task without a health check. `None` if it has one.
 //! - `open_route_targets`: the open ports of a task with a health check.
 //! - `closed_ports`: the ports that should be open, but are not.
+//!
+//! A route's *target* is the container port to which an HTTP route forwards. An *optional* port is
+//! only an earlier target, so it may stay closed.
 
 use crate::TaskContext;
 use crate::op_tracker::OpKind;
@@ -54,6 +57,8 @@ impl TaskMachine {
         }
 
         let remaining = deadline.since(ctx.now.mono);
+        // The deadline was set to `PORT_WAIT` from the start of this step, so no time has passed
+        // yet if all of it remains.
         let is_first_probe = remaining >= PORT_WAIT;
         let max_duration = if is_first_probe {
             FIRST_PROBE_DURATION

@@ -38,6 +38,7 @@ impl TaskMachine {
         if ctx.is_shutting_down {
             return Flow::Wait;
         }
+        // The assignment can forbid the start. The status then shows the reason.
         if self.show_blocker(|assignment| &assignment.start_blocked) {
             return Flow::Wait;
         }

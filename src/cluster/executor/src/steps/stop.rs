@@ -231,8 +231,8 @@ impl TaskMachine {
             .map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace())
     }
 
-    /// Completes a requested stop. A container that exited by itself during the shutdown also
-    /// counts as shut down.
+    /// Completes a requested stop. A container that exited by itself during the stop also counts as
+    /// shut down, unless `has_exited_before_stop_signal` has ended its attempt before.
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
         match self.attempt.eviction.take() {
             // The leader has moved the task while its machine's shutdown was stopping it.

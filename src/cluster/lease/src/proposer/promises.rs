@@ -132,6 +132,7 @@ impl Lease {
         }
         self.save();
 
+        // The voter set has a new id, so an earlier permission to change it no longer applies.
         self.change_gate.record_change();
         self.campaign.awaits_successor = false;
         self.log.required = None;

@@ -4,6 +4,9 @@
 //! A *barrier* shows that there is a leader with a quorum. A *ticket* identifies a command across a
 //! client's retries. Its `since` is set once an attempt may have been sent. From then on, the reply
 //! is the leader's or "outcome unknown", but never a refusal by this node.
+//!
+//! A *forced recovery* replaces the voters after the quorum was lost. It collects the logs of the
+//! reachable nodes, and then waits for this node's election.
 
 use super::recovery::Recovery;
 use super::{AfterBarrier, OpenRequest, OpenRequests, Stage, Submission, empty_receipt, reply};
@@ -53,6 +56,7 @@ impl OpenRequests {
         outbox: &mut Outbox,
         now: Now,
     ) -> Option<Reply> {
+        // The command log can stop working on this request's barrier or command.
         cluster.log.cancel(id.0);
 
         let result = match request.stage {

@@ -25,17 +25,21 @@ use std::collections::BTreeSet;
 pub struct Item {
     pub(super) command: CommandId,
     pub(super) queued_at: WallTime,
+    /// The client that sent the request, or an empty string.
     pub(super) client: String,
+    /// The request's name in the audit log, such as `secret.create`.
     pub(super) action: String,
     pub(super) subject: Subject,
     pub(super) state: State,
 }
 
-/// The stored form of a [`QueueSubject`], whose name is printable.
+/// The object that a request changes. This is the stored form of a [`QueueSubject`], with a name
+/// that is safe to print.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Subject {
     /// The name that the list shows.
     pub(super) name: String,
+    /// The records that the request changes. Two open requests must not share one.
     pub(super) keys: BTreeSet<Key>,
 }
 
@@ -103,7 +107,8 @@ impl Item {
         self.sealed_request().is_some()
     }
 
-    /// Returns the fingerprint of the request while it has no outcome.
+    /// Returns the fingerprint of the request while it has no outcome. It distinguishes a retry
+    /// from another request with the same id.
     pub(super) fn fingerprint(&self, cluster: &ClusterState) -> Option<Fingerprint> {
         let keyring = cluster.keys.keyring();
         let bytes = keyring
@@ -183,6 +188,7 @@ impl Item {
 }
 
 impl State {
+    /// Returns the final state for the leader's `reply`.
     pub(super) fn decided(command: CommandId, reply: Reply, cluster: &mut ClusterState) -> Self {
         let Err(error) = reply else {
             return Self::Applied;

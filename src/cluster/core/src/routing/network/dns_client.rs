@@ -43,12 +43,16 @@ impl NetworkRoutes {
         let servers = self.forwardable_servers(spec, &networks, cluster);
         DnsClient {
             networks,
+            // The queries of a task with its own servers are forwarded only if this node can query
+            // those servers in its place.
             forwards: reaches_outside && (!has_own_servers || servers.is_some()),
             servers: servers.unwrap_or_default(),
             has_own_servers,
             stack: stack_of(spec).map(str::to_owned),
             service: Some(task.service),
             is_ready: status.is_some_and(|status| status.phase == TaskPhase::Running),
+            // Services of one stack with the same image form a peer group. Their tasks may need to
+            // reach each other to pass their health checks.
             peer_group: has_health_check.then(|| peer_group(spec)),
         }
     }
@@ -63,6 +67,7 @@ impl NetworkRoutes {
     ) -> Option<Vec<IpAddr>> {
         let container = &spec.task.container;
         let is_privileged = container.hardware.privileged;
+        // Such a container may be a router or a VPN client, with other routes than the node.
         if manages_own_network(is_privileged, &container.cap_add, container.sysctls.keys()) {
             return None;
         }
@@ -73,6 +78,8 @@ impl NetworkRoutes {
             return None;
         }
 
+        // The router's own address is left out. `outside_dns_servers` returns `None` if another
+        // server is inside the container or on one of its subnets.
         let mut servers = container.dns.servers.clone();
         let mut prefixes = Vec::new();
         for id in overlays {

@@ -54,11 +54,13 @@ impl NetworkRoutes {
     /// Recomputes a node's address blocks and standalone containers.
     fn update_node_addresses(&mut self, node: NodeId, cluster: &ClusterState) {
         if cluster.members.is_removed(node) {
+            // A removed node has neither blocks nor standalone containers.
             self.builder.update_node(node, None, None);
             return;
         }
 
         let blocks = cluster.store.node_blocks(node);
+        // A node's attachments are its own report of its standalone containers.
         match cluster.store.attachments(node) {
             Some(attachments) if cluster.is_worker(node) => {
                 let confined = within_blocks(attachments, blocks);

@@ -54,7 +54,7 @@ impl ServiceValidator<'_> {
                 continue;
             }
 
-            // A new revision would run the job again.
+            // A new revision would run a job without a schedule again.
             if spec.mode.is_job() && spec.schedule.is_none() {
                 warnings.push(job_warning(&service, object));
                 continue;
@@ -66,6 +66,8 @@ impl ServiceValidator<'_> {
                 old,
                 (object.public_id(), &object.name),
             );
+            // The two `None`s below request no version check, and keep the registry credentials.
+            // `new_object` lets the spec refer to an object that is not stored yet.
             let new_object = Some(object.public_id());
             let write = self.update(service.id, None, spec_json, None, new_object, now)?;
             changes.extend(write.changes);

@@ -3,6 +3,10 @@
 //! A *revision* is one version of a service's spec. During a canary release, the *stable* revision
 //! keeps running beside the new one. A service's *predecessor* is a removed service that had the
 //! same name, and therefore the same id.
+//!
+//! A *rollout* replaces the tasks of the revision `from` with those of `to`. A *pre-start hook* is
+//! a job that must succeed before a revision's tasks start. A service's `previous` is its stored
+//! rollback target.
 
 use super::ServiceValidator;
 use peer_model::ids::ServiceId;
@@ -41,8 +45,9 @@ impl ServiceValidator<'_> {
         service.current
     }
 
-    /// Returns the stable revision of a canary release that is in its steps. It is the rollback
-    /// target, even if the service was scaled or updated again since the release began.
+    /// Returns the stable revision of a canary release that is still going through its traffic
+    /// steps. It is the rollback target, even if the service was scaled or updated again since the
+    /// release began.
     pub(in crate::services) fn stable_revision(&self, service: &Service) -> Option<RevisionId> {
         let rollout = self.store.rollout(service.id)?;
         if rollout.active_canary().is_none() || service.rolled_back {

@@ -31,7 +31,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl ServiceValidator<'_> {
-    /// Validates a service update. `new_object` is an object that the same write creates.
+    /// Validates a service update. If `version` is given, the service must still have that version.
+    /// `auth` are new registry credentials. `new_object` is a secret or config that the same write
+    /// creates.
     pub fn update(
         &mut self,
         id: ServiceId,
@@ -88,6 +90,7 @@ impl ServiceValidator<'_> {
         // old ports, so it comes before they are replaced.
         warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
 
+        // The automatically assigned numbers of removed ports stay reserved for a rollback.
         service.retired_ports = self.retired_ports(&service, &new.parsed, &ports);
         service.ports = ports;
         // This is Docker's `PreviousSpec`. The target of a rollback is another field, `previous`.
@@ -167,6 +170,8 @@ impl ServiceValidator<'_> {
         if !self.awaits_pre_start(&service) {
             service.previous = Some(self.rollback_target(&service, is_same_spec));
         }
+        // A rollback runs no hook, so it must not return to a revision whose hook has not
+        // succeeded.
         service.blocked_revisions = self.store.blocked_revisions(&service);
         // The hook does not run again. The new revision waits for the runs of the last requested
         // one.
@@ -252,6 +257,7 @@ fn immutable_field(field: &str, swarm_text: &str, reason: &str) -> RequestError 
         .into()
 }
 
+/// Returns the registry that the image of `spec` comes from.
 fn registry(spec: &ServiceSpec) -> &str {
     ImageRef::parse(&spec.task.container.image).registry()
 }

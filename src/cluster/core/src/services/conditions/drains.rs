@@ -23,6 +23,7 @@ impl ServiceSurvey<'_> {
         let subject = Subject::node(self.query.hostname(node));
         let summary = format!("its drain waits for service {name}");
 
+        // The replacement of a task on this node exists, but does not run.
         if let Some(obstacle) = self.blocked_successors.get(&node) {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
@@ -30,6 +31,7 @@ impl ServiceSurvey<'_> {
         if self.unmovable.contains(&node) {
             return Some(self.drain_of_unmovable_task(subject, &summary));
         }
+        // The latest replacement has failed and was stopped, so the old task stays.
         if let Some(obstacle) = self.failed_successors.get(&node) {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
@@ -46,6 +48,8 @@ impl ServiceSurvey<'_> {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
         }
 
+        // No cause is known. Report the drain only if neither a task nor the node has changed
+        // recently.
         if !self.is_idle() {
             return None;
         }
@@ -89,7 +93,8 @@ impl ServiceSurvey<'_> {
     }
 }
 
-/// Returns the nodes whose drain began at least `BLOCKED_GRACE` ago.
+/// Returns the nodes whose drain began at least `BLOCKED_GRACE` ago. The last change of a node's
+/// spec counts as that beginning.
 pub(super) fn drained_nodes(query: &Query<'_>) -> BTreeSet<NodeId> {
     let store = &query.cluster.store;
     let mut drained = BTreeSet::new();

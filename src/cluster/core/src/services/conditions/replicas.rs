@@ -35,10 +35,12 @@ impl ServiceSurvey<'_> {
             return None;
         }
 
-        // A hook or a command keeps slots empty on purpose.
+        // The job of a hook or of a one-off command has a volume to itself, so the slots stay empty
+        // on purpose.
         if let Some(job) = self.volume_borrower {
             return self.waiting_tasks(&format!("{job}, which is using their volume"));
         }
+        // Without a previous revision to run, the slots also stay empty until the hook has passed.
         if self.service.previous.is_none() {
             match &self.hook {
                 PreStartState::Passed => {}

@@ -69,6 +69,8 @@ impl<'a> ServiceSurvey<'a> {
             .iter()
             .find(|(node, _)| active.is_some() || !drained.contains(*node))
             .map(|(_, obstacle)| obstacle);
+        // `misplaced` is about a task that cannot leave a node which no longer meets its placement
+        // rules.
         if let Some(obstacle) = blocked.or(self.misplaced.as_ref()) {
             let summary = "its tasks cannot be replaced";
             return Some(with_obstacle(kind, self.subject(), summary, obstacle));
@@ -196,6 +198,7 @@ impl<'a> ServiceSurvey<'a> {
         self.service.updated.since(revision.created) >= DEPLOY_GRACE
     }
 
+    /// Reports a canary release that waits at one of its traffic steps.
     pub(super) fn waiting_canary(&self) -> Option<Condition> {
         let canary = self.rollout()?.active_canary()?;
         let status = self.query.canary_status(self.service, canary.id)?;
@@ -217,6 +220,7 @@ impl<'a> ServiceSurvey<'a> {
         ))
     }
 
+    /// Returns the rollout of the service's current revision, if it has started.
     fn rollout(&self) -> Option<&'a Rollout> {
         let rollout = self.query.cluster.store.rollout(self.service.id)?;
         (rollout.to == self.service.current).then_some(rollout)

@@ -47,6 +47,7 @@ impl Query<'_> {
     /// Returns the revision that a manual or automatic rollback moved away from, until the next
     /// update.
     fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
+        // Only an automatic rollback leaves a rejection, which names the failed revision.
         if let Some(rejection) = &service.rejection {
             return Some(rejection.revision);
         }
@@ -54,7 +55,8 @@ impl Query<'_> {
             return None;
         }
 
-        // A revision whose hook has not succeeded does not become `previous`.
+        // A manual rollback leaves the revision that it moved away from in `previous`. If the hook
+        // of that revision had not succeeded, it is the last of `blocked_revisions` instead.
         if service.previous == Some(service.current) {
             return Some(service.blocked_revisions.last()?.revision);
         }

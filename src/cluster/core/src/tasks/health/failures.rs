@@ -83,6 +83,8 @@ impl<'a> LiveTask<'a> {
         failures
     }
 
+    /// Returns true if the attempt has failed, or has exited with 0 although it should keep
+    /// running. An end caused by an outage or by lost contact with the leader does not count.
     fn is_unexpected_end(&self, attempt: &Failure<'_>) -> bool {
         match attempt.phase {
             TaskPhase::Complete => !self.spec.may_complete(),

@@ -1,4 +1,7 @@
 //! The texts that explain why a task is not running, and what the operator can do about it.
+//!
+//! Each text is an `Obstacle`: a cause, a fix and a severity. A task's *successor* is its
+//! replacement.
 
 use super::{LiveTask, Obstacle};
 use crate::cluster::ClusterState;
@@ -42,6 +45,7 @@ impl LiveTask<'_> {
     /// Describes a task that stays because its `successor` has failed, if it has.
     pub fn failed_replacement(&self, successor: &Task) -> Option<Obstacle> {
         let status = self.query.cluster.store.status_of(successor)?;
+        // Only `Rejected` comes after `Failed`, and both are failures.
         if status.phase < TaskPhase::Failed {
             return None;
         }
@@ -63,7 +67,8 @@ impl LiveTask<'_> {
         }
     }
 
-    /// Describes the copy of a volume for which the task waits, if there is one.
+    /// Describes the copy of a volume for which the task waits, if there is one. During the copy, a
+    /// *hold* in the volume's record (its *binding*) keeps its tasks stopped.
     pub(super) fn held_volume(&self) -> Option<Obstacle> {
         let ClusterState { store, specs, .. } = self.query.cluster;
         for claim in specs.claims(self.task, store) {
@@ -105,6 +110,8 @@ impl LiveTask<'_> {
         }
     }
 
+    /// Returns an error whose cause is the task's name and node, followed by `predicate`, such as
+    /// "is waiting".
     pub(super) fn obstacle(&self, predicate: &str, fix: String) -> Obstacle {
         let name = self.query.task_name(self.task.id).unwrap_or_default();
         let place = match self.task.node {

@@ -11,6 +11,9 @@
 //! The cluster's settings have a token *generation* for each role, and raising it invalidates all
 //! tokens of that role.
 //!
+//! A node has one of two roles: a *worker* may only run tasks, and a *full* node also has the
+//! cluster key.
+//!
 //! # Invariants
 //!
 //! - The leader checks the token when it decides the admission, so an outdated or partitioned node
@@ -103,6 +106,7 @@ fn admit(
     }
     changes.push((Key::Admission(node), Some(Value::Admission(admission))));
 
+    // Only a token with a limit on its uses records the nodes that have used it.
     if let Some(token) = issued_token(&candidate.token, cluster)
         && token.max_uses.is_some()
     {
@@ -150,7 +154,7 @@ fn settings(cluster: &ClusterState) -> Result<&ClusterSettings, RequestError> {
         .ok_or(RequestError::SettingsMissing)
 }
 
-/// Returns the context to which a token's sealed server key is bound.
+/// Returns the associated data that binds a token's encrypted server key to that token.
 fn seal_context(public_key: &PublicKey) -> Vec<u8> {
     [b"join token ".as_slice(), &public_key.0].concat()
 }

@@ -11,7 +11,8 @@ use peer_store::Store;
 /// The maximum encoded size of a worker's record. A status with [`limits::MAX_PORTS`] ports fits.
 const MAX_VALUE_BYTES: usize = 256 * 1024;
 
-/// The same limit for the status of a deleted task. Every worker may write these.
+/// The lower limit for the status of a deleted task. Every worker may write these, because the
+/// record no longer names a node.
 const MAX_ORPHANED_STATUS_BYTES: usize = 8 * 1024;
 
 /// The maximum length of a name in a worker's description. It is the limit of a hostname.
@@ -45,6 +46,7 @@ pub fn permission(record: &Record, store: &Store) -> Permission {
     }
 
     let author = record.stamp.author;
+    // A value of `None` is a deletion. Attachments list a node's containers that are not tasks.
     let is_granted = match (&record.key, &record.value) {
         (Key::NodeDescription(node), Some(Value::NodeDescription(description))) => {
             *node == author && has_printable_names(description)
@@ -84,6 +86,7 @@ fn status_permission(task: TaskId, status: &Record, store: &Store) -> Permission
         Some(Value::Task(task)) if task.node.is_some() => {
             Permission::granted_if(task.node == Some(status.stamp.author))
         }
+        // The task has no node yet.
         Some(_) => Permission::AwaitsTask,
         // The task was deleted while the status was in transit. The leader deletes the status too.
         None => Permission::granted_if(encoded_size(status) <= MAX_ORPHANED_STATUS_BYTES),

@@ -36,6 +36,7 @@ impl Query<'_> {
             binding: binding.clone(),
             index: self.index(&Key::Volume(binding.name.clone())),
             hostname: match binding.node {
+                // An operator must still select the node that has the data.
                 UNSELECTED_NODE => String::new(),
                 node => self.cluster.store.hostname(node),
             },
@@ -74,7 +75,8 @@ impl Query<'_> {
                     continue;
                 };
 
-                // A hook or a command uses the volume on behalf of its owner.
+                // The internal job of a pre-start hook or a one-off command uses the volume on
+                // behalf of its owner, the service for which it runs.
                 let owner = service.owner.and_then(|owner| store.service(owner));
                 view.services.insert(owner.unwrap_or(service).name.clone());
 
