@@ -13,6 +13,10 @@
 //! This module looks up claims and bindings. `placement` derives a task's node from them, `binding`
 //! creates and updates the bindings, and `access` stops tasks or lets them start.
 //!
+//! A *plan* is one pass in which the leader computes its next changes. A *slot* is one replica's
+//! position in a service. An *exclusive writer* must be the only task of its service that writes to
+//! the volume.
+//!
 //! # Invariants
 //!
 //! - A task starts only when its bindings are committed, so every later leader knows where the data
@@ -94,6 +98,7 @@ fn is_abandoned(hold: VolumeHold, nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
         return true;
     };
 
+    // A worker may write only its own records, so it cannot change a binding.
     let cannot_write = coordinator.spec.removed || coordinator.role == Some(Role::Worker);
     // Liveness is ordered from best to worst. A node that is only suspected keeps its hold.
     let has_stopped = coordinator.liveness > Liveness::Suspect;

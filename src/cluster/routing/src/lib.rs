@@ -329,9 +329,10 @@ pub struct Endpoint {
     /// The local view of `node`. Replicas on [`Liveness::Alive`] nodes are preferred. A routable
     /// task counts as down if it is paused, or if its machine shuts down.
     pub liveness: Liveness,
-    /// The result of [`is_routable`].
+    /// True if the task may receive new connections. It is the result of `is_routable`.
     pub routable: bool,
-    /// The result of [`open_ports`].
+    /// The probed ports that have accepted a connection, or `None` if `routable` decides for all
+    /// ports. It is the result of `open_ports`.
     pub open_ports: Option<BTreeSet<u16>>,
     /// Maps each new target of routes that the task has not opened to the open port on which it
     /// still receives their requests. It does not apply to published ports.

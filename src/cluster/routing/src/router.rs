@@ -49,6 +49,7 @@ pub struct Router {
     /// The last port of each range in `publishers`.
     ranges: BTreeMap<(Port, Publisher), u16>,
     conflicts: PortConflicts,
+    /// The HTTP routes of all services, from which the table's `hosts` are selected.
     host_claims: HostClaims,
     ingress_claims: IngressClaims,
     table: Arc<RouteTable>,
@@ -239,6 +240,7 @@ impl Router {
     /// Removes a task's draining targets, except for those at `address`, where its container now
     /// runs. Returns true if the table changed.
     pub fn prune_draining_targets(&mut self, task: TaskId, address: Option<IpAddr>) -> bool {
+        // This is the lowest possible key of the task, at which its entries start.
         let first_key = (task, (Protocol::Tcp, 0));
         let stale: Vec<_> = self
             .table

@@ -2,6 +2,10 @@
 //!
 //! The filters run in a fixed order. A rejected node is counted once, under the first filter that
 //! it fails.
+//!
+//! A `Reservation` is what the task needs, and a `NodeAllocation` is a node with the sum of its
+//! reservations. A `NodeUsage` is that sum without the task that is being replaced or checked. A
+//! *generic resource* is a countable one, such as a GPU.
 
 use super::node::{NodeInfo, NotReadyReason};
 use super::reservations::{NodeAllocation, NodeUsage, Port, Reservation};
@@ -45,6 +49,7 @@ pub fn run_filters(
     spec: &ServiceSpec,
     reservation: &Reservation,
 ) -> Option<FilterFailure> {
+    // A node that is only suspected to be down goes through the other filters first.
     if let Some(reason) = allocation.not_ready_reason
         && reason != NotReadyReason::Suspect
     {

@@ -111,6 +111,8 @@ impl NodeInfo {
             return true;
         }
 
+        // Such a task must stop when its node loses contact with the leader. The node's watchdog
+        // enforces that.
         let is_at_most_once = spec.task.container.stop_after_disconnect.is_some();
         if is_at_most_once && self.has_problem(&ConditionKind::WatchdogFailed) {
             return true;
@@ -205,6 +207,7 @@ impl NodeInfo {
             }
         };
 
+        // `constraint.equal` is true for `==`, and false for `!=`.
         is_equal == constraint.equal
     }
 

@@ -267,6 +267,7 @@ impl NodeAllocation {
     /// Deferred reservations are excluded too, so that they never evict a running task.
     pub fn usage_excluding<'r>(&'r self, reservation: &'r Reservation) -> NodeUsage<'r> {
         NodeUsage {
+            // The check of a running task reads neither the service's task count nor the ports.
             service_tasks: 0,
             tasks: self.tasks.saturating_sub(1),
             nano_cpus: self

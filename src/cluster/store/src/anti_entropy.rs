@@ -47,6 +47,7 @@ impl Store {
     /// that differ.
     pub fn start_anti_entropy(&mut self, to: NodeId) {
         let hash = self.versions.hash();
+        // The message also compares the leader's command log, which is replicated separately.
         let log_hash = self.log_hash;
         self.send(to, Message::CompareHash { hash, log_hash });
     }
@@ -70,6 +71,7 @@ impl Store {
                 .record_full_match(from, self.versions.logs(), hash);
             self.send(from, Message::HashMatch { hash });
         } else if self.has_few_logs() && !self.is_receiving_delta(now) {
+            // The nonce is 0 if no caller has to recognize the response.
             self.request_delta(from, 0);
         } else {
             // There are many logs, or a request from this node would restart the delta that is
@@ -270,6 +272,7 @@ impl Store {
             generation,
         };
 
+        // A generation identifies one run of the agent, so this covers all logs of this node.
         for (log, number) in peer_versions.range(own_log(0)..=own_log(u32::MAX)) {
             let local_number = if *log == self.own_log {
                 self.own_number

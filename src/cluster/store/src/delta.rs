@@ -117,6 +117,7 @@ impl Store {
         };
 
         let is_complete = self.merge_delta(from, delta, now);
+        // Pushed records that arrived before their predecessors may no longer follow a gap.
         self.merge_early_records(now);
         is_complete
     }
@@ -157,6 +158,7 @@ impl Store {
         // already had completely. Or this node lacks the listed base, because it has dropped the
         // log as obsolete, or because a previous run of this agent sent the request and the disk
         // was then restored from a snapshot.
+        // Unlike `get`, `highest_ever` also covers a log that has left the version vector.
         let has_base = |log: &LogId| {
             let start = delta.base.get(log);
             start.is_some_and(|start| self.versions.highest_ever(*log) >= *start)

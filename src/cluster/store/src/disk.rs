@@ -59,11 +59,13 @@ impl Store {
             match key.split_first() {
                 Some((&RECORD_PREFIX, _)) => {
                     let record = decode_disk_record(key, bytes)?;
-                    // Ordered records come from the command log, and are in no version vector.
+                    // An *ordered* record changes only through the leader's command log. It is in
+                    // none of the logs above, and so in no version vector.
                     if record.key.is_ordered() {
                         store.insert_ordered(record);
                     } else {
                         store.clock = store.clock.max(record.stamp.hlc);
+                        // `allocator` wraps the record in an `Arc`.
                         store.insert(allocator(record));
                     }
                 }

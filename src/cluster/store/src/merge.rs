@@ -5,6 +5,9 @@
 //!
 //! Of two versions, the one from the higher leader term wins, and then the later one. The last
 //! tie-breaker is the *position*: the record's number in the log of its author's writes.
+//!
+//! A *leader-owned* record is one that the leader writes, such as a task. Every other record has
+//! `Term::ZERO`. A timestamp (`hlc`) comes from a hybrid logical clock.
 
 use crate::{Output, Position, Store};
 use peer_model::ids::NodeId;
@@ -102,6 +105,8 @@ impl Store {
         self.by_log.insert(record.position(), record);
     }
 
+    /// Removes `old` from the index by position. Notes its log, so that the next disk write checks
+    /// whether the log has any record left.
     pub(super) fn remove_from_log_index(&mut self, old: &Record) {
         let (log, number) = old.position();
         self.by_log.remove(&(log, number));
@@ -170,6 +175,7 @@ pub(super) fn has_valid_term(record: &Record) -> bool {
 /// node may write a tombstone.
 fn belongs_to_other_node(record: &Record) -> bool {
     let author = record.stamp.author;
+    // The key of a task's status names no node, so the node in its value counts.
     match (&record.key, &record.value) {
         (Key::TaskStatus(_), Some(Value::TaskStatus(status))) => status.node != author,
         (Key::TaskStatus(_), _) | (_, None) => false,

@@ -24,6 +24,7 @@ use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+/// Records sorted by key.
 type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 
 /// The current record of each key.
@@ -31,7 +32,7 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
-    /// The records that have a value, indexed by [`KeyKind`].
+    /// The records that have a value, in one map for each `KeyKind`. `Unknown` is the last kind.
     live: [OrderedRecords; KeyKind::Unknown as usize + 1],
     tombstones: OrderedRecords,
     /// The number of tombstones for each second in which one was written.
@@ -44,6 +45,7 @@ pub(super) struct RecordIndex {
     unknown_count: usize,
 }
 
+// The lowest and the highest possible id, as the bounds of a key range.
 const FIRST_TASK: TaskId = TaskId::from_u128(0);
 const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
 
@@ -186,6 +188,7 @@ impl RecordIndex {
         protocol: Protocol,
         port: u16,
     ) -> impl Iterator<Item = (&Service, PublishMode)> {
+        // The lowest and the highest id make the range cover every service.
         let first = (protocol, port, ServiceId::from_u128(0));
         let last = (protocol, port, ServiceId::from_u128(u128::MAX));
 
@@ -213,6 +216,7 @@ impl RecordIndex {
         let oldest_second = self.tombstone_ages.keys().next();
         let may_have_any = oldest_second.is_some_and(|second| *second <= time.0 / 1_000);
 
+        // Without an old tombstone, `take_while` ends the iteration at the first item.
         self.tombstones()
             .take_while(move |_| may_have_any)
             .filter(move |record| record.stamp.hlc.wall() < time)

@@ -19,7 +19,8 @@ use peer_model::time::Now;
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All current records of another node, except for those of the command log.
+/// All current records of another node, except for those that change only through the leader's
+/// command log, which is replicated separately.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The records, including tombstones.

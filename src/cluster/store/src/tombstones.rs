@@ -56,6 +56,7 @@ impl Store {
         now: MonoTime,
     ) -> Vec<Key> {
         let mut common_versions: BTreeMap<LogId, u32> = BTreeMap::new();
+        // For each tombstone that all members have, the time at which that was first seen.
         let mut acked_by_all = BTreeMap::new();
         let mut collectable = Vec::new();
 

@@ -20,6 +20,7 @@ pub type Target = (Protocol, SocketAddrV4);
 
 // Constants of the kernel's conntrack interface, from `linux/netfilter/nfnetlink_conntrack.h`.
 pub(crate) const AF_INET: u8 = 2;
+// The high byte of a message type is the subsystem, which is 1 for conntrack.
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
@@ -122,7 +123,7 @@ impl ConntrackEntry {
 pub struct ConntrackDump {
     /// The entries.
     pub entries: Vec<ConntrackEntry>,
-    /// False if an entry may be missing. See [`Netlink::last_dump_was_atomic`].
+    /// False if an entry may be missing, because the table could change during the dump (listing).
     pub is_atomic: bool,
 }
 

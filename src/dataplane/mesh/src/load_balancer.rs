@@ -13,6 +13,7 @@ use std::net::IpAddr;
 /// The selection state of one published port or route destination.
 #[derive(Default)]
 pub struct LoadBalancer {
+    /// Decides which of the successive connections make up the canary's share.
     split_cursor: SplitCursor,
     /// The last selection in the stable group, or among all backends if the port has no split.
     previous_stable: Option<TaskId>,
@@ -102,6 +103,7 @@ fn select_backend<'a>(
 
 /// Returns a number below 100 that depends only on `client`.
 fn percentile_of(client: IpAddr) -> u64 {
+    // The task id is an arbitrary constant, so that the result does not depend on any replica.
     rendezvous_hash(client, TaskId::from_u128(0)) % 100
 }
 

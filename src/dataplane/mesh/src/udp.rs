@@ -150,6 +150,8 @@ impl PortProxy {
                 return;
             }
 
+            // A *slot* is a flow's place within the limit on all flows. A new flow can evict an
+            // idle one from its slot.
             let Some(slot) = self.limits.allocate_slot() else {
                 self.warn_about_flow_limit();
                 return;

@@ -7,6 +7,11 @@
 //! A task is stopped if its volume is on hold or bound to another node. A *prepared* task, whose
 //! desired state is `Ready`, waits until its bindings are committed, and until no stopping task
 //! uses a volume that it needs to itself.
+//!
+//! An *exclusive* claim allows no other task of the service to write to the volume at the same
+//! time. A claim *binds* unless the task only reads, or its writes do not matter. A *plan* is one
+//! pass in which the leader computes its changes. It visits only the *due* slots (replica
+//! positions).
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;
@@ -52,6 +57,7 @@ impl ServiceReconciler<'_> {
             return waits_for_binding && self.is_drained(node);
         };
 
+        // Every hold stops the tasks, except the one for a first copy while they still run.
         if binding.stopping_hold().is_some() {
             return true;
         }
@@ -99,6 +105,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the claimed volume has a committed binding, or needs none.
     fn is_claim_settled(&self, claim: &VolumeClaim) -> bool {
+        // Tests inject a bug to show that they would detect it.
         if is_injected(Bug::StartsBeforeBindingCommitted) {
             return true;
         }

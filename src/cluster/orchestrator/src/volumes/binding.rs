@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 /// fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct BindingCandidate {
-    /// A prepared task ranks before a running one.
+    /// A task that waits to start (`Ready`) ranks before a running one.
     desired: DesiredState,
     created: Reverse<WallTime>,
     volume: String,
@@ -36,6 +36,8 @@ impl ServiceReconciler<'_> {
             let Some(node) = task.node else { continue };
             for claim in self.claims(task) {
                 let is_unbound = self.binding(&claim.name).is_none();
+                // `binds` is false for a task that only reads the volume, or whose writes do not
+                // matter.
                 if claim.binds() && is_unbound && self.accepts_bindings(node) {
                     candidates.push(BindingCandidate {
                         desired: task.desired,
@@ -81,6 +83,7 @@ impl ServiceReconciler<'_> {
     fn update_bindings(&mut self) {
         let records = self.input.records;
 
+        // Unlike `claims`, `slot_volumes` includes the volumes for which the service is separate.
         let tasks: Vec<Task> = self
             .tasks
             .live()
@@ -114,6 +117,7 @@ impl ServiceReconciler<'_> {
         let records = self.input.records;
         let service = self.service.id;
 
+        // `applies_to` is true while the service is not yet listed as separate.
         if binding.applies_to(service) && self.is_separate(task, claim, binding) {
             let separate = &mut self.volumes.edit(binding).separate;
             separate.retain(|other| records.service(*other).is_some());

@@ -130,7 +130,9 @@ impl ServiceReconciler<'_> {
     fn revision_after_move(&self, slot: Slot, new_revision: RevisionId) -> Option<RevisionId> {
         let last = self.stopped_by_hold(slot)?;
         let node = self.binding_of(last).ok().flatten()?.node;
-        // If the data is still on the node of the last task, it has not moved.
+        // The alternative is the last task's revision if the data has not moved. Otherwise it is
+        // the revision that the rollout assigns to the slot, unless the *pre-start hook*, a job
+        // that must succeed before that revision starts, has not done so.
         let other_revision = if self.is_with_data(last) {
             last.revision
         } else if self.awaits_pre_start() {
@@ -176,6 +178,7 @@ impl ServiceReconciler<'_> {
         problem: &UnsuitableNode,
     ) -> String {
         let name = &binding.name;
+        // This placeholder id means that an operator must still select the node with the data.
         if binding.node == UNSELECTED_NODE {
             let advice = selection_advice(name);
             return format!("volume {name} has no node yet ({UNSELECTED_CAUSE}): {advice}");

@@ -41,7 +41,8 @@ impl Endpoint {
         !self.routable && !has_open_port && self.local_ip.is_none()
     }
 
-    /// Returns true if the task may receive new connections on `port`.
+    /// Returns true if the task may receive new connections on `port`. Without a health check, a
+    /// *probed* port is ready once it is open. `routable` decides for all other ports.
     fn is_ready(&self, port: &RoutedPort) -> bool {
         match &self.open_ports {
             Some(open) if port.is_probed => open.contains(&port.target),
@@ -51,6 +52,8 @@ impl Endpoint {
 
     /// Returns `routed` with the port on which this task receives the traffic of `frontend`.
     fn own_port(&self, frontend: Frontend, routed: &RoutedPort) -> RoutedPort {
+        // After a route's target port has changed, a task that has not opened the new port still
+        // receives the requests on the previous one.
         let previous = match frontend {
             Frontend::Route(_) => self.previous_targets.get(&routed.target).copied(),
             Frontend::Port(_) => None,

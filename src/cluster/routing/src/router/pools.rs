@@ -133,6 +133,7 @@ impl ServiceRoutes {
         });
         table.set_backends(frontend, all, split);
 
+        // The agent of an away node is restarting, so connections to it must not stay open.
         let uses_away_node = [used.stable, used.canary]
             .iter()
             .flatten()

@@ -131,6 +131,7 @@ impl Router {
         if let Some(access) = routes.layout.access.get(&port) {
             table.access.insert(port, access.clone());
         }
+        // During a migration from or to Swarm, this names the cluster that serves the port.
         if let Some(handover) = routed.handover {
             table.handovers.insert(port, handover);
         }

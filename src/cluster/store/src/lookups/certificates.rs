@@ -28,7 +28,8 @@ impl Store {
         }
     }
 
-    /// Returns the current generations of the TLS keys.
+    /// Returns the current generations (version numbers) of the private keys: one for those of
+    /// certificates, and one for those of ACME accounts.
     pub fn key_generations(&self) -> KeyGenerations {
         match self.get(&Key::KeyGenerations) {
             Some(Value::KeyGenerations(generations)) => *generations,

@@ -4,6 +4,9 @@
 //! with those of another revision. A *migrated* service is stored in an earlier format, and lookups
 //! return its [converted form](MigratedService). A *hook* is a job that must succeed before the
 //! tasks of a revision start.
+//!
+//! An *owned* job is an internal service that runs a hook or a command for another service, its
+//! *owner*.
 
 use crate::records::KeyKind;
 use crate::{MigratedService, Store};
@@ -17,6 +20,7 @@ use peer_model::services::rollout::Rollout;
 use peer_model::services::{BlockedRevision, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
 
+// The lowest and the highest possible id, as the bounds of a key range.
 const FIRST_REVISION: RevisionId = RevisionId {
     hlc: Hlc(0),
     author: NodeId::from_u128(0),
@@ -95,6 +99,7 @@ impl Store {
                 .iter()
                 .filter(|each| (each.protocol, each.published) == (protocol, port))
                 .map(|each| each.mode);
+            // `false` sorts first, so this prefers `Ingress`.
             if let Some(mode) = modes.min_by_key(|mode| *mode != PublishMode::Ingress) {
                 services.push((service, mode));
             }
@@ -192,6 +197,7 @@ impl Store {
 
     /// Iterates over the runs of the jobs that `owner` owns, and over its own if it is scheduled.
     pub fn runs_owned_by(&self, owner: ServiceId) -> impl Iterator<Item = &JobRuns> {
+        // The key is the owner and then the job, so this range covers every job id.
         let first = Key::JobRuns(owner, ServiceId::from_u128(0));
         let last = Key::JobRuns(owner, ServiceId::from_u128(u128::MAX));
 
@@ -210,7 +216,8 @@ impl Store {
         }
     }
 
-    /// Returns the state of [`Service::requested_hook`].
+    /// Returns the state of the hook of the revision that was last requested. It differs from
+    /// `pre_start_state` only if that revision was rejected.
     pub fn requested_hook_state(&self, service: &Service) -> PreStartState {
         match service.requested_hook() {
             Some(hook) => self.hook_state(service, hook),
@@ -282,6 +289,7 @@ impl Store {
 
     /// Iterates over the latest rebalancing of each service.
     pub fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
+        // `Remaining` is an index that several unrelated kinds of key share.
         let values = self.records.values(KeyKind::Remaining);
         values.filter_map(|value| match value {
             Value::Rebalance(rebalance) => Some(rebalance),

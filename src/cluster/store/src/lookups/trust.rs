@@ -30,7 +30,8 @@ impl Store {
         })
     }
 
-    /// Iterates over the lists of removed nodes, each with the id in its key.
+    /// Iterates over the immutable lists of removed nodes, which outlive the nodes' other records.
+    /// The `WriteId` identifies the list.
     pub fn removed_nodes(&self) -> impl Iterator<Item = (WriteId, &BTreeSet<NodeId>)> {
         self.records
             .keys(KeyKind::RemovedNodes)
@@ -77,6 +78,7 @@ impl Store {
 
     /// Iterates over the clients of the TCP API, sorted by name.
     pub fn api_clients(&self) -> impl Iterator<Item = &ApiClient> {
+        // `Remaining` is an index that several unrelated kinds of key share.
         let values = self.records.values(KeyKind::Remaining);
         values.filter_map(|value| match value {
             Value::ApiClient(client) => Some(client),

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 impl Store {
     /// Iterates over the bindings of all volumes, sorted by name.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeBinding> {
+        // `Remaining` is an index that several unrelated kinds of key share.
         let values = self.records.values(KeyKind::Remaining);
         values.filter_map(|value| match value {
             Value::Volume(binding) => Some(binding),
@@ -31,6 +32,7 @@ impl Store {
 
     /// Iterates over the bindings whose name starts with `prefix`, sorted by name.
     fn volumes_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &VolumeBinding> {
+        // `char::MAX` sorts last, so the range ends after every name with this prefix.
         let keys = Key::Volume(prefix.to_owned())..=Key::Volume(format!("{prefix}{}", char::MAX));
         let values = self.records.values_in(keys);
         values.filter_map(|value| match value {

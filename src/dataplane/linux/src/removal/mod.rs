@@ -11,6 +11,9 @@
 //! clock and performs no I/O. Each of the two has its own poller, which lists the conntrack
 //! entries, deletes those that the tracker returns, and sends the reports. One such listing is a
 //! *dump*. It is *atomic* if it cannot have missed an entry.
+//!
+//! The *routing mesh* forwards published ports, in the node's own network namespace. The *router*
+//! is a separate namespace, which forwards the virtual IPs of services.
 
 #[cfg(test)]
 mod tests;

@@ -80,8 +80,9 @@ fn iptables_rule(words: &[&str], packet: Packet<'_>) -> Option<Rule> {
 
         let is_negated = index > 0 && words[index - 1] == "!";
 
-        // A packet at an entrance stands for all clients. A source condition is therefore not
-        // evaluated, but recorded as the clients to which the rule applies.
+        // With an *entrance* (a known interface and destination address), the packet stands for all
+        // clients. A source condition is then not evaluated, but recorded as the clients to which
+        // the rule applies.
         if *option == "-s"
             && packet.entrance().is_some()
             && let Some(network) = sources::parse_network(value)
@@ -131,7 +132,8 @@ fn iptables_condition(option: &str, value: &str, packet: Packet<'_>) -> Match {
         ("-d", _) if packet.entrance().is_some() => {
             packet.is_addressed_to(sources::parse_network(value))
         }
-        // The address is unknown, but it is not a loopback address.
+        // The address is unknown, but it is not a loopback address. `unless` gives `No` for a
+        // loopback network, and `Maybe` for any other.
         ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
         _ => Match::Maybe,
     }

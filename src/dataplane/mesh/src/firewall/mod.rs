@@ -68,7 +68,8 @@ pub struct Firewall {
     /// The output of `iptables -S`.
     iptables: String,
     nftables: Vec<NftObject>,
-    /// Known only with ufw and firewalld, whose rules for other interfaces must not count.
+    /// The interface on which packets from other machines arrive. It is looked up only with ufw and
+    /// firewalld, whose rules for other interfaces must not count.
     uplink: Option<Uplink>,
 }
 
@@ -291,6 +292,7 @@ struct Outcomes {
 }
 
 impl Table {
+    /// Appends `rule` to `chain`, unless it certainly does not match `packet`.
     fn push(&mut self, chain: &str, mut rule: Rule, packet: Packet<'_>) {
         rule.matches = packet.meets_rule(chain, rule.matches);
         if rule.matches != Match::No {
@@ -298,7 +300,8 @@ impl Table {
         }
     }
 
-    /// Returns whether a base chain drops the packet in every case.
+    /// Returns whether a *base chain*, at which the kernel starts, drops the packet in every case.
+    /// `policy_drops` is true if the chain drops a packet that no rule decides.
     fn drops(&self, chain: &str, policy_drops: bool) -> bool {
         let mut steps = MAX_STEPS;
         let outcomes = self.evaluate(chain, 0, &mut steps);

@@ -18,7 +18,9 @@ pub(super) fn evaluate_rule(
     let mut sources = None;
 
     for (kind, body) in statements.iter().flatten() {
-        // As in `iptables_rule`, a source condition is recorded and not evaluated.
+        // With an *entrance* (a known interface and destination address), the packet stands for all
+        // clients. A source condition is then not evaluated, but recorded as the clients to which
+        // the rule applies.
         if kind == "match"
             && packet.entrance().is_some()
             && let Some(is_negated) = is_negated(body)
@@ -29,6 +31,7 @@ pub(super) fn evaluate_rule(
             continue;
         }
 
+        // All conditions must hold, so the weakest result counts: `No` < `Maybe` < `Yes`.
         matches = matches.min(nft_statement_applies(kind, body, family, packet));
         if let Some(verdict) = nft_verdict(kind, body) {
             return Some(Rule {
@@ -97,6 +100,7 @@ fn verdict_map_applies(map: &Value) -> Match {
     };
 
     let is_other_state = |entry: &Value| entry[0].as_str().is_some_and(|state| state != "new");
+    // `unless` gives `No` if its argument is true, and `Maybe` otherwise.
     Match::unless(entries.iter().all(is_other_state))
 }
 

@@ -17,6 +17,7 @@ pub(super) struct NftListing {
     pub(super) nftables: Vec<NftObject>,
 }
 
+/// One item of the ruleset. At most one field is set, and none for other objects, such as sets.
 #[derive(Deserialize, PartialEq)]
 pub(super) struct NftObject {
     pub(super) table: Option<NftTable>,
@@ -37,6 +38,7 @@ pub(super) struct NftChain {
     pub(super) family: String,
     pub(super) table: String,
     pub(super) name: String,
+    /// The point in the kernel's packet path, such as `input`. Only a *base chain* has one.
     hook: Option<String>,
     policy: Option<String>,
 }

@@ -89,7 +89,8 @@ impl<'a> Packet<'a> {
             return conditions;
         }
 
-        // The interface is known, so an undecided rule in these chains selects a zone by source.
+        // The interface is known, so an undecided rule in these chains selects a zone by source. No
+        // zone lists the address of a `Sender::Client`, so that rule does not match.
         if selects_zone(chain) && conditions == Match::Maybe {
             return Match::No;
         }

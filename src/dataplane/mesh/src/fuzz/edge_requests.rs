@@ -103,6 +103,7 @@ fn check_request(client: &EdgeClient, request: Request<Empty<Bytes>>) {
             let path = parts.uri.path().to_ascii_lowercase().replace("%2e", ".");
             assert!(path.starts_with('/'), "{path}");
             assert!(path.split(['/', '\\']).all(|part| part != ".."), "{path}");
+            // Target port 1 identifies the route for `/api` in `edge_routing`.
             if forward.proxy.target == 1 {
                 assert_eq!(path.split('/').nth(1), Some("api"));
             }
@@ -156,6 +157,7 @@ pub fn forwarded(bytes: &[u8]) {
         );
     }
 
+    // `false`: the sender is not a trusted proxy.
     remove_forged(&mut headers, false);
     for name in headers.keys() {
         // This is how CGI and PHP derive the name of a variable.

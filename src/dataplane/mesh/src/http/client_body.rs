@@ -35,6 +35,7 @@ pub enum ClientBody {
     Stream {
         /// `None` while an attempt has the body.
         body: Option<Upload>,
+        /// Records whether the client delays or breaks the body, for which no replica is at fault.
         watch: Arc<UploadWatch>,
     },
 }
@@ -102,7 +103,8 @@ impl ClientBody {
         matches!(self, Self::Buffered(_))
     }
 
-    /// Builds the request for one attempt. A streamed body moves into it.
+    /// Builds the request for one attempt. A streamed body moves into it. `pooled` is the
+    /// connection to the replica, and `connection` only counts the bytes that are sent.
     pub fn build_request(
         &mut self,
         parts: &Parts,

@@ -234,7 +234,8 @@ fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: &Bytes, host: &Head
 
 /// Removes the fields that a replica must not receive in a request's trailers.
 pub fn rewrite_trailers(trailers: &mut HeaderMap) {
-    // Some servers merge trailers into the headers. No proxy reports its client in them.
+    // Some servers merge trailers into the headers. No proxy reports its client in them, so the
+    // sender never counts as trusted (`false`).
     remove_forged(trailers, false);
 
     // With one of these, hyper never ends an HTTP/2 request, so the replica would seem to hang.

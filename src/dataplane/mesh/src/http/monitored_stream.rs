@@ -67,7 +67,9 @@ impl ClientActivity {
 pub(super) struct MonitoredStream {
     inner: ClientStream,
     activity: Arc<ClientActivity>,
+    /// Accounts for the connection's memory. It *evicts* (resets) a connection that stalls.
     usage: Arc<ConnectionUsage>,
+    /// Records whether the client has sent its FIN, and whether the protocol was upgraded.
     end: Arc<ClientEnd>,
     /// True once the client was sent a FIN.
     is_shut_down: bool,

@@ -34,7 +34,8 @@ pub async fn await_response<T>(
 ) -> Result<T, Elapsed> {
     let mut response = pin!(response);
 
-    // An overdue request is counted at once, but its client keeps waiting.
+    // An overdue request is counted at once, but its client keeps waiting. `waited` returns `None`
+    // once the attempt is counted, which ends this loop.
     while let Some(waited) = attempt.waited() {
         if waited >= OVERDUE_AFTER {
             attempt.finish_unanswered(RequestOutcome::Error);

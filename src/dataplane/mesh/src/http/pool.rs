@@ -6,6 +6,9 @@
 //! removed replica can therefore remain.
 //!
 //! A connection serves one client connection at a time. See [`lease`] for h2c (HTTP/2 without TLS).
+//!
+//! A *lease* reserves an h2c connection for one client connection, whose requests share it. The
+//! *reaper* is the task that closes idle connections.
 
 mod lease;
 

@@ -160,6 +160,7 @@ impl ReplicaEnd {
 
 /// The stream that a [`ReplicaEnd`] controls.
 pub struct ControlledStream {
+    /// Hides a failed write from hyper, so that it still reads an early response of the replica.
     inner: ReadBeforeFailure<MeshStream>,
     end: ReplicaEnd,
     fin: Fin,

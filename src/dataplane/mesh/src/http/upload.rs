@@ -1,4 +1,7 @@
 //! A client's request body, which reports its progress to [`super::usage`].
+//!
+//! A request is *admitted* once its connection has memory for it, which may follow a wait in a
+//! queue. The `Ticket` is its place in that queue, and `usage` then accounts for its memory.
 
 use super::discard::discard_in_background;
 use super::headers::rewrite_trailers;
@@ -104,6 +107,8 @@ impl Upload {
         Ok(())
     }
 
+    /// Reports `bytes` that were read, and what the body waits for next. With 0 bytes, only the
+    /// state changes.
     fn record(&mut self, bytes: usize, next: UploadState) {
         if let Some(usage) = &self.usage {
             usage.record_upload(bytes, next);

@@ -97,6 +97,7 @@ fn validate_host(parts: &Parts) -> Result<(), InvalidRequest> {
 
     let mut values = parts.headers.get_all(HOST).iter();
     let Some(value) = values.next() else {
+        // `Host` is optional in HTTP/1.0, and in HTTP/2 if `:authority` names the host.
         return match parts.version {
             Version::HTTP_10 => Ok(()),
             Version::HTTP_2 if target.is_some() => Ok(()),

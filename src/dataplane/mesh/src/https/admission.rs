@@ -44,7 +44,8 @@ fn relief(shortage: Shortage, summary: &UsageSummary) -> usize {
     }
 }
 
-/// A connection's place in the order of eviction. The greatest goes first.
+/// A connection's place in the order of eviction. The greatest goes first. The derived order puts
+/// every `Unproductive` above every `Productive`, and then compares the fields in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     /// The sources that hold the most lose their newest connections. A connection that is old, and

@@ -66,6 +66,7 @@ impl Edge {
             return refuse(hello, Alert::UnrecognizedName).await;
         };
 
+        // A *site* is the certificate for the host, with its key.
         let site = match self.tls.site(&host) {
             Ok(site) => site,
             // A connection is relayed only once, so that it cannot loop.
@@ -118,7 +119,7 @@ async fn identify_client(
     info: &mut ClientInfo,
     settings: &EdgeSettings,
 ) -> io::Result<bool> {
-    // The address is only a worker's claim.
+    // A worker has relayed this connection, and the client's address is only its claim.
     if entrance == Entrance::Relay {
         return Ok(false);
     }

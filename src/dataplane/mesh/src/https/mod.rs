@@ -58,7 +58,7 @@ pub enum Entrance {
     Http,
     /// This node's HTTPS port.
     Https,
-    /// The HTTPS port of a worker.
+    /// The HTTPS port of a worker, which has relayed the connection to this node.
     Relay,
 }
 

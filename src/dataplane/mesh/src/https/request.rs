@@ -205,7 +205,8 @@ impl EdgeRequest {
         }
     }
 
-    /// Returns the route that has matched, with what its requests share.
+    /// Returns the route that has matched, with the state that its requests share, such as
+    /// counters. `served` returns only its definition.
     pub fn route(&self) -> Option<&ActiveRoute> {
         self.route.as_deref()
     }

@@ -5,6 +5,9 @@
 //! engine and ufw only insert rules at the top of `FORWARD` or append them, and the engine moves
 //! its jump back to the top. Such changes can delay mesh traffic until the next check, but cannot
 //! move this rule ahead of the operator's rules.
+//!
+//! The *mesh* forwards published ports, and sets `MARK` on their connections. The *engine* is
+//! Docker.
 
 use peer_linux::conntrack::MARK;
 use peer_linux::tool::{ToolError, run};
@@ -99,6 +102,7 @@ fn install_commands(listing: &str) -> Vec<String> {
         commands.extend([
             format!("-D {JUMP}"),
             format!("-I FORWARD {position} {matches_mark} -m comment {COMMENT} -j ACCEPT"),
+            // The same position pushes the mesh's rule down, to directly after the jump.
             format!("-I FORWARD {position} -j DOCKER-USER"),
         ]);
     }

@@ -6,6 +6,10 @@
 //! gets one.
 //!
 //! This takes no traffic from an unrelated program, because Swarm's rule has already taken it.
+//!
+//! The *mesh* is peer's forwarding of published ports. Its *userspace data plane* binds their
+//! sockets, and a port normally gets a kernel rule only once it is bound. A port's *owner* is the
+//! cluster that should serve it.
 
 use super::rules::Rules;
 use crate::swarm_rules::{ingress_port, list_nat_rules, served_by_swarm_reason};
@@ -92,6 +96,7 @@ impl SwarmPorts {
             if *owner == PortOwner::Swarm && self.forwarded.contains(port) {
                 usable.remove(port);
             }
+            // The engine may still have the socket, so this port gets a rule without being bound.
             if *owner == PortOwner::Peer && self.last_forwarded.contains_key(port) {
                 usable.insert(*port);
             }

@@ -99,7 +99,9 @@ pub struct Reconciler {
     /// The ports that the userspace data plane has bound. Only these get rules, so the mesh never
     /// takes traffic from a port that another program owns. `swarm_ports` has the exceptions.
     userspace_ports: BTreeSet<Port>,
+    /// The ports that Swarm still forwards during a migration from or to it.
     swarm_ports: SwarmPorts,
+    /// Deletes the conntrack entries that keep UDP clients on Swarm after a migration.
     swarm_flows: SwarmFlows,
     /// The UDP ports whose flows to Swarm could not be deleted, each with the reason.
     ports_with_swarm_flows: BTreeMap<Port, String>,
@@ -108,6 +110,7 @@ pub struct Reconciler {
     /// The content of the last [`MeshEvent::PortsBlocked`].
     reported_blocked: BTreeMap<u16, String>,
 
+    /// Tracks the rules of ufw or firewalld, which published ports obey.
     firewall: FirewallWatch,
 
     /// The rules that this process wrote last.
@@ -127,6 +130,7 @@ pub struct Reconciler {
     /// Deletes the conntrack entries of removed targets and of nodes that are down. For the latter,
     /// it remembers the node behind each remote target's address.
     cleaner: StaleEntryCleaner,
+    /// Finds the nodes that do not accept direct connections to their published ports.
     direct_probe: DirectProbe,
     traffic: TrafficCounter,
     /// Canary replicas that no longer get traffic. Their UDP flows are moved after a short delay,
@@ -257,6 +261,7 @@ impl Reconciler {
                     self.check_unanswered_attempts();
                 }
                 _ = traffic_report.tick(), if is_counting => self.report_traffic().await,
+                // `next_poll` is only a placeholder: without a deadline, the branch is disabled.
                 () = sleep_until(move_flows_at.unwrap_or(next_poll)), if has_flows_to_move => {
                     self.delete_withdrawn_flows();
                 }

@@ -83,9 +83,9 @@ pub struct Rules {
     pub host_ports: BTreeSet<HostPort>,
     /// The local replica behind each ingress address and port.
     pub ingress_targets: BTreeMap<Target, SocketAddrV4>,
-    /// See [`RouteTable::ingress_ranges`].
+    /// The last port of each key of `ingress_targets` that starts a range.
     pub ingress_ranges: BTreeMap<Target, u16>,
-    /// See [`RouteTable::direct_peers`].
+    /// The addresses of the direct peers. Empty unless the cluster uses direct ports.
     pub direct_peers: BTreeSet<Ipv4Addr>,
     /// The ingress network and the internal networks.
     pub subnets: Subnets,
@@ -100,7 +100,8 @@ pub struct Rules {
 /// The state of this machine that the rules depend on.
 #[derive(Default)]
 pub struct HostState {
-    /// The single ports that may get rules: see `SwarmPorts::usable_ports`.
+    /// The single ports that may get rules: those that the userspace listener has bound, with
+    /// exceptions during a migration from or to Swarm.
     pub open_ports: BTreeSet<Port>,
     /// See [`Rules::host_ports`].
     pub host_ports: BTreeSet<HostPort>,
@@ -280,7 +281,8 @@ impl Rules {
     }
 }
 
-/// Returns rules that use every feature, for checking that the kernel supports them.
+/// Returns rules that use every feature, for checking that the kernel supports them. Their
+/// addresses, ports and task id are arbitrary.
 pub fn sample() -> Rules {
     let addr = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 80);
     let subnet = Ipv4Net::from(*addr.ip());

@@ -18,7 +18,8 @@ pub struct Group {
     pub percent: Option<u8>,
     /// The DNAT targets, in round-robin order. The list is not empty.
     pub targets: Vec<SocketAddrV4>,
-    /// The task to which the counts of the whole group are attributed.
+    /// The group's first reachable task. The kernel counts per group, so the counts of the whole
+    /// group are attributed to this task.
     pub task: TaskId,
 }
 

@@ -98,6 +98,8 @@ impl StaleEntryCleaner {
                 continue;
             };
 
+            // A remote replica is reached at its node's own address if that node is a *direct
+            // peer*, or else at its address on the ingress network between the nodes.
             if let Some(agent) = rules::as_ipv4(agent)
                 && table.direct_peers.contains(agent.ip())
             {

@@ -94,7 +94,8 @@ pub fn merge(
         };
         port.path = "kernel";
 
-        // A port that was taken from Swarm has a rule before it has a listener.
+        // A single port with a rule is reachable even if its bind has failed. That happens after a
+        // migration, while Swarm's engine still has the socket.
         if port.last_port.is_none() {
             port.blocked = None;
         }

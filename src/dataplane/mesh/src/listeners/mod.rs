@@ -63,7 +63,8 @@ pub struct Listeners {
     server: Server,
     events: MeshEventSender,
     sockets: SocketSet,
-    /// The machine's addresses when they were last read. Only `listen` needs them.
+    /// The machine's addresses when they were last read. Only ports with a `listen` option need
+    /// them.
     addresses: BTreeSet<IpAddr>,
     /// The ports that some or all clients cannot reach, each with the reason.
     problems: BTreeMap<Port, String>,
@@ -122,6 +123,7 @@ impl Listeners {
         // If the cluster has no port any more, it may never send another table.
         let mut awaits_table = !self.sockets.is_empty();
         let mut rebind = Instant::now() + HOLD_TIME;
+        // This is cancelled when the node is removed from the cluster. All sockets then close.
         let withdrawal = self.server.context.routing.withdrawal().clone();
 
         // Each table stays in this queue until all connections that were routed with earlier tables
@@ -223,6 +225,8 @@ impl Listeners {
             return true;
         }
 
+        // A *split* port has one socket per address, because another program listens on one
+        // address.
         !self.problems.is_empty() || !self.edge_problems.is_empty() || self.sockets.has_split_port()
     }
 }

@@ -129,6 +129,7 @@ impl Listeners {
             return false;
         }
 
+        // A bind to any free port fails in this way only if the address is gone.
         let bound = std::net::UdpSocket::bind((self.bind, 0));
         bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
     }

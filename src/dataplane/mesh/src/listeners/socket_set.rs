@@ -49,7 +49,7 @@ pub struct SocketSet {
     ports: BTreeMap<Port, PortSockets>,
     /// When a socket of each UDP port was closed, within the last [`RELEASE_TIMEOUT`].
     released: BTreeMap<Port, Instant>,
-    /// See [`SocketHolder::current`].
+    /// Passes the current sockets to the network daemon.
     holder: watch::Sender<Vec<SharedSocket>>,
     /// True if `holder` has not received the current sockets.
     is_holder_outdated: bool,

@@ -32,6 +32,7 @@ struct PendingAttempt {
 impl Attempt {
     /// Starts the measurement, if there are `counters`.
     pub fn start(counters: Option<Arc<TaskCounters>>) -> Self {
+        // The inner `None` means that there is nothing to count, now or any more.
         Self(counters.map(|counters| PendingAttempt {
             counters,
             started: Instant::now(),
@@ -74,7 +75,8 @@ impl Attempt {
         }
     }
 
-    /// Counts a request whose response has not begun.
+    /// Like `finish`, for a request whose response has not begun. It goes to the task's separate
+    /// counters for unanswered requests.
     pub fn finish_unanswered(&mut self, outcome: RequestOutcome) {
         if let Some(pending) = self.0.take() {
             let counters = pending.counters.unanswered();

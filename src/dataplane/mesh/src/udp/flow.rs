@@ -65,8 +65,8 @@ pub(super) async fn proxy_flow(
         attempts += 1;
         let result = match Upstream::connect(&backend, context).await {
             Ok(upstream) => {
-                // The guard delays the `Applied` event of newer route tables while this flow is
-                // still connecting.
+                // While this flow was connecting, the guard kept newer route tables from being
+                // reported as applied, so that its replica was not stopped.
                 drop(connect_guard);
                 tokio::select! {
                     result = flow.relay(&mut queue, &connection, upstream) => result,
@@ -165,6 +165,7 @@ impl Upstream {
 struct Flow<'a> {
     listener: &'a Listener,
     key: FlowKey,
+    /// The flow's place within the limit on all flows. It records activity and the first reply.
     slot: &'a FlowSlot,
     /// The last datagram sent, kept until the first reply so that it can be resent to another
     /// replica.

@@ -26,7 +26,8 @@ pub struct RawStream {
     socket: Option<MeshStream>,
     /// Bytes that were read too early. The next reads return them again.
     unread: Bytes,
-    /// Present if the stream ends normally when it is dropped. These bytes precede its FIN.
+    /// `None` resets the stream when it is dropped. `Some` ends it normally: with these bytes, such
+    /// as TLS's `close_notify`, and then a FIN.
     pub(super) last_bytes: Option<Vec<u8>>,
     /// Present while TLS reads this stream.
     pub(super) tls_input: Option<TlsInput>,
@@ -41,7 +42,8 @@ impl RawStream {
         Self::new(MeshStream::Tcp(stream))
     }
 
-    /// Wraps a stream to another node, whose kind has been sent or read.
+    /// Wraps a QUIC stream to another node. The header that names the stream's purpose has already
+    /// been sent or read.
     pub fn relayed(stream: ByteStream) -> Self {
         Self::new(MeshStream::Quic(TunnelStream::new(stream)))
     }

@@ -1,4 +1,7 @@
 //! The layer that fits a response to the client's connection.
+//!
+//! The `Exchange` is the request in progress. It has a `usage`, the record of its memory, only if
+//! the proxy has *admitted* it. A `Generated` body is the proxy's own text, and not a replica's.
 
 use crate::http::response_body::ResponseBody;
 use crate::http::{Exchange, ProxyResponse, Service};
@@ -23,7 +26,8 @@ impl<T: Send, S: Service<T, Output = ProxyResponse>> Service<T> for FinishRespon
         if let Some(usage) = exchange.usage() {
             usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
         } else if version == Version::HTTP_2 {
-            // A body would keep the stream in memory for as long as the client's window is closed.
+            // The request was not admitted, so nothing accounts for its memory. A body would keep
+            // the stream in memory for as long as the client's window is closed.
             *response.body_mut() = ResponseBody::Generated(None);
         }
 

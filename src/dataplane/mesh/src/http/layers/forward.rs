@@ -3,6 +3,8 @@
 //! It takes a pooled connection or opens one, directly or through a *tunnel* (a QUIC stream to the
 //! replica's node). It then waits for the head of the response, and classifies a failure so that
 //! the retry layer can decide whether to try again.
+//!
+//! The `Exchange` is the client's request, and a `Dispatch` is one attempt to send it to a replica.
 
 use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure, ResponseHead};
 use crate::http::headers::authenticates_connection;
@@ -30,6 +32,7 @@ impl Service<Dispatch<'_>> for Forward {
     ) -> DispatchResult {
         let routing = &exchange.context.routing;
 
+        // The replica's stop waits for this request, even while it has no traffic.
         dispatch.connection.set_blocks_drain(true);
         let mut pooled = connect(dispatch, exchange).await?;
 
@@ -42,6 +45,7 @@ impl Service<Dispatch<'_>> for Forward {
         let request = dispatch
             .body
             .build_request(head, &dispatch.connection, &pooled);
+        // On HTTP/1.1, pass the client's FIN on to the replica once the whole request is sent.
         if let Some(end) = pooled.end() {
             end.attach(exchange.client.end.clone(), pooled.all_sent());
         }
@@ -149,6 +153,8 @@ fn handle_send_error(
         None => !error.error().is_parse() && dispatch.body.is_replayable(),
     };
 
+    // A reused connection may be *stale*: the replica closed it while it was idle. Only a limited
+    // number of those are excused for one request.
     let cause = if !can_resend {
         BreakCause::ReplicaFailedMidRequest
     } else if pooled.is_reused && dispatch.excuses_stale_connection {

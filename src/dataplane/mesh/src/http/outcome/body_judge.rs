@@ -45,6 +45,7 @@ impl BodyJudge {
         if let Some(timer) = &mut self.overdue
             && timer.as_mut().poll(cx).is_ready()
         {
+            // `finish` does nothing if the attempt has already been counted.
             self.overdue = None;
             self.attempt.finish(RequestOutcome::Unfinished);
         }
@@ -84,6 +85,7 @@ impl BodyJudge {
     /// Returns true if all announced bytes have arrived, and no gRPC status has to follow. hyper
     /// may then drop the body without reading its end.
     fn has_announced_length(&self, body: &Incoming) -> bool {
+        // The size hint counts the bytes that remain.
         !self.needs_grpc_status && body.size_hint().exact() == Some(0)
     }
 

@@ -29,6 +29,7 @@ impl ConnectionState {
             }
         }
 
+        // `without_stall` drops the time without progress, and keeps only the slow time.
         if let Some(progress) = &mut self.after_fin {
             findings.is_waiting = true;
             // A client may wait for its response after its FIN, so this times out only under

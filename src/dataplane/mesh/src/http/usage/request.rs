@@ -118,6 +118,7 @@ impl RequestState {
             return false;
         }
 
+        // A body that continues after the response has begun belongs to a two-way stream.
         self.is_streaming_rpc || self.has_response
     }
 

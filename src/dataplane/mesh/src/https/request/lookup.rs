@@ -62,7 +62,8 @@ impl<'a, B: Body> Lookup<'a, B> {
         }
     }
 
-    /// Applies the numbered rules in the header of `https/request.rs`.
+    /// Applies the rules in the order that this file's header gives. Sets `self.route` if a route
+    /// matches.
     pub(super) fn decide(&mut self, routing: &RoutingState) -> Result<Action, Refusal> {
         let request = self.request;
         let routes = self.routes;
@@ -72,12 +73,15 @@ impl<'a, B: Body> Lookup<'a, B> {
         }
         let path = self.path_to_match()?;
 
+        // A client may reuse a TLS connection for a host that its certificate does not cover.
         if let Some(names) = &self.client.certificate_hosts
             && !names.iter().any(|name| covers(name, self.host))
         {
             return Err(Refusal::Misdirected);
         }
 
+        // There is a thumbprint, of the ACME account's key, only for a host whose certificate the
+        // cluster orders. Any other challenge goes to the route.
         let token = path.strip_prefix(CHALLENGE_PREFIX);
         if let Some(token) = token
             && let Some(thumbprint) = routing.certificates().challenge_thumbprint(self.host)

@@ -104,6 +104,7 @@ impl FirewallWatch {
                 firewalls.push(firewall);
             }
         }
+        // Without ufw and firewalld, or without a port, there is nothing to restrict.
         if firewalls.is_empty() || ports.0.is_empty() {
             return None;
         }

@@ -7,6 +7,9 @@
 //! its traffic pass Docker's filter.
 //!
 //! An installation ends by deleting the conntrack entries that would bypass the new rules.
+//!
+//! The *gate* is the chain that forwards a port only for the clients that ufw or firewalld admits.
+//! A *private* port has a `listen` or `allow` option, and is listed in the table's `access`.
 
 use super::Reconciler;
 use crate::kernel::error::SyncError;

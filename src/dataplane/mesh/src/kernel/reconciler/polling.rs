@@ -95,6 +95,7 @@ impl Reconciler {
 
     /// Sends [`MeshEvent::Applied`] for the newest table that both data planes have applied.
     async fn report_applied(&mut self) {
+        // The second data plane is the userspace proxy, which reports its own version.
         let applied = self
             .tracker
             .take_applied(|version| *version <= self.userspace_version);

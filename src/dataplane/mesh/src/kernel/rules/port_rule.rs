@@ -56,6 +56,7 @@ impl PortRule {
 
         // No listener can take over a range, so use the replicas that the kernel can reach.
         if let Some(&last) = table.ranges.get(&port) {
+            // `dnat_target` is `None` for a replica that the kernel cannot reach.
             let mut rule = match split {
                 Some(split) => Self::for_split(split, options),
                 None => Self::round_robin(backends.iter().filter_map(dnat_target).collect()),
@@ -118,6 +119,7 @@ impl PortRule {
         // `sticky_source` needs no hashing if every connection goes to the single local replica.
         let used = preferred(backends, options);
         let is_one_local = used.len() == 1 && used.iter().all(is_local_backend);
+        // `sticky_source` keeps each client address on one replica.
         if options.sticky_source && !(options.prefer_local && is_one_local) {
             return None;
         }

@@ -48,7 +48,8 @@ impl Rules {
             ));
         }
 
-        // The engine binds host-mode ports on all addresses, so this precedes `publish_on`.
+        // The *gate* admits only the clients that ufw or firewalld accepts. The engine binds
+        // host-mode ports on all addresses, so it precedes `publish_on`.
         if let Some(gate) = &self.gate {
             write_chain(out, "firewall", gate.statements(&from_container_bridges()))?;
             rules.push("fib daddr type local jump firewall".to_owned());
@@ -138,6 +139,7 @@ impl Rules {
         match &rule.selection {
             Selection::RoundRobin => statements.push(round_robin(port, rule, &rule.targets)),
             Selection::WithStandby(standby) => {
+                // `refused_clients` has the clients whose last attempt a local replica has refused.
                 let select = round_robin(port, rule, standby);
                 statements.push(format!("ip saddr . tcp sport @refused_clients {select}"));
                 statements.push(round_robin(port, rule, &rule.targets));
@@ -156,6 +158,8 @@ impl Rules {
     fn skip_host_ports(&self, port: &Port, rule: &PortRule) -> Vec<String> {
         let (protocol, first) = *port;
         let last = rule.last_port.unwrap_or(first);
+        // `host_ports` is sorted by port and then address. These are the lowest and highest
+        // address.
         let inside = (*port, Ipv4Addr::UNSPECIFIED)..=((protocol, last), Ipv4Addr::BROADCAST);
 
         let mut numbers_by_ip: BTreeMap<Ipv4Addr, Vec<u16>> = BTreeMap::new();
