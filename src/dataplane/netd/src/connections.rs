@@ -12,6 +12,9 @@
 //! A [`RemovalTracker`] decides when to send the two reports. This task reads the conntrack table
 //! only while a task drains or a removed backend has connections. Reading takes long if that table
 //! is large, so it happens on another thread.
+//!
+//! The *router* is the network namespace that connects this node's containers to other nodes. The
+//! *agent* is the node's main process, which sends the table and receives the reports.
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
@@ -274,6 +277,8 @@ impl Poller {
             .map(|(task, drain)| DrainingTask {
                 id: *task,
                 backends: drain.addresses.clone(),
+                // No connection outside the dump counts here, and `may_be_routed` has no effect
+                // with `EndedEntries::Ignore`.
                 has_other_connections: false,
                 may_be_routed: false,
             })
@@ -351,6 +356,8 @@ impl Poller {
             return false;
         };
 
+        // After the rerouting, a connection is cut only if it makes no progress and its backend
+        // cannot answer any more.
         if backend.is_rerouted {
             self.timeouts.is_stuck(entry) && self.is_lost(address)
         } else {

@@ -43,6 +43,7 @@ pub async fn start(
     stop: CancellationToken,
 ) -> Result<RouterHandle, Unavailable> {
     let data_dir = config.data_dir.clone();
+    // The daemon's socket file shows that an earlier agent has set up a router.
     let had_router = data_dir.join(SOCKET_FILE).exists();
     let (settings, greeting) = match connect_or_spawn(config, private_key, args).await {
         Ok(started) => started,

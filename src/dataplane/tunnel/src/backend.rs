@@ -65,7 +65,8 @@ pub struct BackendUpdate<'a> {
     pub port_sharing: &'a mut NftTable,
     /// The agent's port.
     pub shared_port: u16,
-    /// True if the caches must first be read from the kernel.
+    /// True if the backend must first read its installed peers from the kernel again, because its
+    /// cached copy may be outdated.
     pub reload: bool,
     /// Why WireGuard's rules could not be installed. A failure of `nft` must not delay the removal
     /// of a peer, so it is reported last.

@@ -155,6 +155,8 @@ impl KernelWireGuard {
 
     /// Makes the installed peers and their allowed IPs match `desired`.
     pub async fn update(&mut self, desired: &DesiredState) -> io::Result<()> {
+        // A reinstalled node can share a key with its former identity. The live peer comes last, so
+        // its endpoint wins.
         let endpoints = desired
             .peers_down_first()
             .map(|(_, peer)| (peer.public_key, Some(peer.endpoint)))

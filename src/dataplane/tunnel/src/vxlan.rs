@@ -3,6 +3,9 @@
 //! A route's next hop is the peer's own address. A permanent neighbour entry maps that address to
 //! the peer's Ethernet address, and a forwarding entry maps the Ethernet address to the peer's UDP
 //! endpoint. Nothing is learned or flooded. Each peer needs an IPv4 address of its own.
+//!
+//! A *peer* is another node. The device is in the *router*, the network namespace that connects
+//! this node's containers to the peers.
 
 use crate::link::{Link, Links, failed, has_code};
 use crate::{DEVICE, DesiredState, TunnelConfig, changed, context, removed};
@@ -30,7 +33,8 @@ type MacAddress = [u8; 6];
 pub struct Vxlan {
     router: Handle,
     index: u32,
-    /// The private port of the device's socket.
+    /// The port of the device's socket. Peers send to the agent's port, which nftables rules map to
+    /// this one.
     port: u16,
     neighbours: BTreeMap<Ipv4Addr, MacAddress>,
     forwarding: BTreeMap<MacAddress, SocketAddrV4>,
@@ -151,6 +155,8 @@ impl Vxlan {
     pub async fn update(&mut self, desired: &DesiredState) -> io::Result<()> {
         let mut neighbours = BTreeMap::new();
         let mut forwarding = BTreeMap::new();
+        // If two nodes share an address, as after a reinstallation, the live one comes last and
+        // wins.
         for (node, peer) in desired.peers_down_first() {
             let Some(ip) = next_hop(peer) else { continue };
             let mac = mac_address(node);

@@ -151,7 +151,7 @@ impl Admitted<'_> {
     }
 }
 
-/// Tries a short barrier. Returns false if this node may lack committed changes.
+/// Waits briefly for a barrier. Returns false if this node may lack committed changes.
 pub async fn is_current(api: &Api) -> bool {
     let barrier = Request::Barrier(BarrierKind::Read);
     api.agent.request(barrier).await.is_ok()

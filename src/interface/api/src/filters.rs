@@ -128,7 +128,8 @@ impl Filters {
 
     /// Returns whether a service passes the filters of `GET /services`.
     pub fn matches_service(&self, service: &Service, spec: &ServiceSpec) -> bool {
-        // The job of a hook or a command is internal. A stack deploy would otherwise prune it.
+        // A service with an `owner` is an internal job, which runs a pre-start hook or a one-off
+        // command of that other service. If it were listed, a stack deploy would prune it.
         if service.owner.is_some() && !self.names_exactly(service) {
             return false;
         }

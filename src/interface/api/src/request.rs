@@ -50,6 +50,7 @@ impl ParsedRequest {
         let body = read_body_up_to(body, max_bytes, limit).await?;
 
         let query = Query::from_uri(&parts.uri)?;
+        // A retry with the same request id must have the same content, so record it for that check.
         consistency::record_content(&query.0, &body);
 
         let version = version_prefix(&parts.uri);
@@ -203,7 +204,7 @@ pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
         .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
 
-/// Returns the error for the key that `drop_unknown_keys` reports.
+/// Returns the error for a field `key` whose value has the wrong JSON type.
 pub fn wrong_type(key: &str) -> ApiError {
     ApiError::invalid_field(key, "the value has the wrong JSON type")
 }

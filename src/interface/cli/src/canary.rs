@@ -23,6 +23,7 @@ pub fn of_latest_rollout(service: &Service) -> Option<&CanaryStatus> {
     if is_active(canary) {
         return Some(canary);
     }
+    // A later update has replaced this release, so it belongs to an earlier rollout.
     if canary.state == "superseded" {
         return None;
     }

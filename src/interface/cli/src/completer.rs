@@ -54,6 +54,7 @@ fn for_completion(mut command: clap::Command, typed: &[String]) -> clap::Command
         command = without_flags(command);
     }
 
+    // The root command has no parent, so that name is empty.
     with_completers(command, "", host_argument(typed).as_deref())
 }
 

@@ -70,6 +70,7 @@ impl AgentChoice {
         self.resolve_with(&DockerSettings {
             dir,
             context: variable("DOCKER_CONTEXT"),
+            // As in the docker CLI, `DOCKER_HOST` disables the current context.
             use_current: variable("DOCKER_HOST").is_none() && !has_local_agent(),
         })
     }

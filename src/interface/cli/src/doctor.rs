@@ -165,6 +165,7 @@ struct AgentState {
 /// Derives the agent's state from the `error` of the request. `is_expected` is true if an agent
 /// should be running. It is false before the first start.
 fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState {
+    // An agent on standby runs, but is in no cluster yet. That is normal.
     if error.is(ErrorCode::Standby) {
         return AgentState {
             finding: None,
@@ -172,6 +173,7 @@ fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState 
         };
     }
 
+    // A locked agent needs the unlock key to read its state.
     if error.is(ErrorCode::Locked) {
         let finding = Finding::error(Check::Agent, "this node is locked", "run `peer unlock`");
         return AgentState {

@@ -237,7 +237,7 @@ pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
         return Err(first.clone());
     }
 
-    // Printing adds the label of the first message.
+    // `render` puts `error:` before the first message only, so the separator adds it to the others.
     let messages: Vec<&str> = errors
         .iter()
         .map(CliError::message)

@@ -13,6 +13,8 @@
 //!
 //! This file also answers the agent's calls (connect a network, probe the other nodes, read the
 //! counters), and reports the node's routes and problems to it.
+//!
+//! The *router* is the network namespace that connects this node's containers to other nodes.
 
 use super::agent_socket::Input;
 use crate::client::CONNECT_TIMEOUT;

@@ -116,8 +116,8 @@ impl Resolver {
         }
     }
 
-    /// Returns true if the client is not in the table yet, and its network lacks the name. The name
-    /// may be on its other networks, or on its own servers.
+    /// Returns true if the client is not in the table yet, and the network that it sends from lacks
+    /// the name. Its entry may add further networks, or DNS servers of its own.
     fn depends_on_unknown_client(&self, request: &Request, client: Ipv4Addr) -> bool {
         let table = self.table();
         if !is_unknown_client(&table, client) {
@@ -211,7 +211,8 @@ impl Resolver {
     }
 }
 
-/// The addresses in recent answers. It holds at most those of two [`ANSWER_LIFETIME`]s.
+/// The addresses in recent answers, each with the time until which a client may have it cached. An
+/// entry is kept for about two `ANSWER_LIFETIME`s.
 #[derive(Default)]
 pub(super) struct RecentAnswers {
     pub(super) expiries: BTreeMap<Ipv4Addr, Instant>,

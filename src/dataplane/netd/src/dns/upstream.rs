@@ -37,6 +37,7 @@ pub(super) struct Upstream {
     engine_dns: fn() -> EngineDns,
     /// The path of `resolv.conf`.
     path: PathBuf,
+    /// The port on which every upstream server is contacted.
     port: u16,
     cache: Mutex<Option<CachedServers>>,
 }

@@ -100,6 +100,7 @@ fn may_translate(rule: &str, subnet: Ipv4Net) -> bool {
         return false;
     }
 
+    // A rule whose source is absent, negated or unreadable counts as translating every subnet.
     let source = words.windows(3).find_map(|window| match *window {
         [before, "-s" | "saddr", source] if before != "!" => parse_source(source),
         _ => None,

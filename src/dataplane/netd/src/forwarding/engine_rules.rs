@@ -310,7 +310,8 @@ fn update_known(
     let known_before = std::mem::take(known);
     let mut missing = BTreeSet::new();
     for rule in expected {
-        // The fallback rule shows that the bridges' rules have existed.
+        // Fallback rules are added only after a flush, so they prove that the engine once had
+        // `Accept` rules, even if this daemon has never listed them.
         let is_replaced = listing.has_fallback() && matches!(rule, Rule::Accept(_));
 
         if listing.contains(&rule) {

@@ -83,11 +83,12 @@ pub fn start(
 struct Monitor {
     router: Namespace,
     table: SharedTable,
+    /// True if the node's own namespace has an address on the ingress network.
     accepts_ingress: bool,
     engine_rules: EngineRules,
     /// True once the engine's default bridge has had a route.
     default_bridge_had_route: bool,
-    /// The address after which the next round continues.
+    /// The container address after which the next round's probes continue.
     last_probed: Ipv4Addr,
     /// The checks that failed in the last round, each with its number of consecutive failures.
     failures: BTreeMap<Check, u32>,
@@ -144,7 +145,8 @@ impl Monitor {
 
     /// Runs the checks once, and returns those that failed.
     async fn round(&mut self) -> io::Result<Vec<Check>> {
-        // The daemon changes nothing until it has a table.
+        // The daemon changes nothing until the agent has sent the network table, its desired state.
+        // The empty table before that has no transport.
         if read(&self.table).transport.is_none() {
             return Ok(Vec::new());
         }

@@ -3,6 +3,8 @@
 //! A probe starts in the *router*, the network namespace that connects this node's containers to
 //! other nodes. If it is lost, connections from the node itself show whether the node's forwarding
 //! or the container is at fault.
+//!
+//! The *ingress* link connects the router to the node, and carries the traffic of published ports.
 
 use super::ports::Candidates;
 use crate::Context;
@@ -97,6 +99,7 @@ pub async fn fails(
         return false;
     }
     let Destination::Container(address) = destination else {
+        // The loop ends at the router, so no container can be at fault.
         return true;
     };
 

@@ -1,5 +1,9 @@
 //! A session, which sends the probes that its [`Schedule`] selects, and passes the replies back to
 //! it.
+//!
+//! A *probe* is a packet through the tunnel to another node, a *peer*. The schedule counts time in
+//! *ticks*. It is *idle* while there is no container traffic and all peers respond, and then
+//! receives no timer ticks.
 
 use super::TRAFFIC_CHECK_TICKS;
 use super::schedule::{Budget, Probe, Schedule};
@@ -110,6 +114,7 @@ impl Session {
         if has_traffic {
             self.schedule.activate();
         } else if self.schedule.can_skip() {
+            // Catch up on the ticks since the previous check. `send_due_probes` adds the last one.
             self.schedule.skip(u64::from(TRAFFIC_CHECK_TICKS) - 1);
             self.send_due_probes();
 

@@ -136,6 +136,7 @@ impl Links {
             host,
             router,
         } = ingress;
+        // The two ends form a point-to-point subnet. The route below covers the other addresses.
         let host_address = Ipv4Net::new_assert(host, 31);
         let router_address = Ipv4Net::new_assert(router, 31);
 
@@ -224,6 +225,8 @@ impl Links {
         // The file is missing if the kernel has no IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{outer}/disable_ipv6"), "1");
 
+        // With proxy ARP, the router answers the containers' ARP requests for remote addresses and
+        // virtual IPs.
         if inner != INGRESS_LINK {
             let enable_proxy_arp = || {
                 fs::write(format!("/proc/sys/net/ipv4/neigh/{inner}/proxy_delay"), "0")?;

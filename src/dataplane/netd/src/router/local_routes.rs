@@ -111,6 +111,7 @@ fn addresses_to_announce(
 ) -> BTreeMap<(ObjectId, Ipv4Addr), Vec<Ipv4Addr>> {
     let mut by_link: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
     for (prefix, old) in previous {
+        // A block is a range of addresses. ARP can announce only a single address.
         let is_block = prefix.prefix_len() != 32;
         let may_be_cached = match old {
             // The other containers may still have the former container's MAC address.

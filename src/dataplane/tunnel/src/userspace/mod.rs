@@ -4,6 +4,9 @@
 //! runs the protocol's timers. They share the [`Protocol`] state behind a lock, and release it
 //! before they send. Packets move in batches of up to 64 KiB, with segmentation offload on both
 //! sides. The TUN device is persistent, so its routes survive a restart of the process.
+//!
+//! A *peer* is another node. The socket has a *private port*, which peers must not use: nftables
+//! rules, the *port sharing rules*, map it to the agent's port.
 
 mod handshake_limiter;
 mod protocol;
@@ -96,6 +99,7 @@ impl UserspaceWireGuard {
 
     /// Replaces the peers and their allowed IPs. No packet of a removed peer is decrypted later.
     pub fn update(&self, desired: &DesiredState) {
+        // If two nodes share a key, as after a reinstallation, the live one comes last and wins.
         let peers = desired
             .peers_down_first()
             .map(|(_, peer)| (peer.public_key, *peer))

@@ -78,7 +78,8 @@ impl Socket {
 
     /// Sends a batch in one call if possible, and otherwise one datagram at a time.
     fn send_batch(&self, batch: &[(SocketAddr, Packet)]) {
-        // The port sharing rules recognize a batch by its size, so a small one is not combined.
+        // The nftables rules that map this socket's port to the agent's recognize a batch by a size
+        // above `MAX_DATAGRAM_BYTES`. A smaller batch is therefore not combined.
         let total_bytes: usize = batch.iter().map(|(_, datagram)| datagram.len()).sum();
         if batch.len() > 1
             && let Some((destination, first)) = batch.first()

@@ -8,6 +8,9 @@
 //!    changes. Those may revoke the client's certificate, so that is checked again.
 //! 3. The router receives the request with the same [`Route`].
 //! 4. If the client is read-only, sensitive fields are removed from the response.
+//!
+//! A *worker* is a node that cannot view or change the cluster. The *engine* is this node's Docker
+//! Engine.
 
 mod redact;
 
@@ -86,6 +89,7 @@ pub async fn check_and_route<F: Future<Output = Response>>(
 
     // The handler's future is large, and each scope would hold a copy of it.
     let responding = admitted.run(&api, Box::pin(respond(api.clone(), route, request)));
+    // These task-local values give the handler the client's identity and the relaying worker.
     let response = ACTOR
         .scope(caller.actor, RELAY.scope(caller.relay, responding))
         .await;

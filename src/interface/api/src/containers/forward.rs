@@ -138,6 +138,7 @@ async fn select(api: &Api, target: &str) -> Result<SelectedTask, ApiError> {
         .rfind(|name| lookup::service(&snapshot, name).is_ok())
         .map_or(target, String::as_str);
     let service = &lookup::service(&snapshot, name)?.service;
+    // The `SLOT` or `NODE` after the service's name, if the target has one.
     let suffix = target.get(name.len() + 1..);
 
     // Prefer a task that is not being stopped, then a running one, and then the lowest slot.
@@ -159,7 +160,9 @@ async fn select(api: &Api, target: &str) -> Result<SelectedTask, ApiError> {
 
 /// Returns whether a task has a container that may accept connections. It may not be ready yet.
 fn can_accept(view: &TaskView) -> bool {
-    // A hook or a one-off command must not receive the connections that are meant for the service.
+    // A task with a `run` belongs to a job, such as a pre-start hook or a one-off command, and must
+    // not receive the service's connections. A `stale_reason` means that the status may be
+    // outdated, as on a node that is down.
     if view.task.run.is_some() || view.stale_reason.is_some() {
         return false;
     }

@@ -29,6 +29,7 @@ struct CreatedExec {
 }
 
 /// Sends a request to the engine of the task's node, and adapts the response for the client.
+/// `detail` is for the audit log: the program of an exec, or the path of a copy.
 pub(super) async fn proxy_to_node(
     api: &Api,
     route: Route<'_>,

@@ -2,6 +2,9 @@
 //!
 //! A task's node reports the id of its container, and a worker may lie about it. A reference that
 //! matches several tasks is therefore refused, and a name never depends on a reported id.
+//!
+//! A node restarts a crashed task in a new container. A *row* is one such *attempt* of a task, as
+//! `service ps` lists it. A *slot* is a task's place in its service: a replica's number, or a node.
 
 use super::Destination;
 use crate::render::tasks::{TaskRow, rows};
@@ -15,7 +18,7 @@ use peer_operations::{Selection, Snapshot, SnapshotScope};
 /// The length of the ids that Docker's lists show. A shorter prefix could equal the name of a
 /// service, such as `db`, and `docker inspect db` would then return a container.
 const MIN_PREFIX_LEN: usize = 12;
-/// A name has at most 63 characters.
+/// An upper bound for the dots in a service's name, which has at most 63 characters.
 pub const MAX_SERVICE_NAME_DOTS: usize = 63;
 const TASKS: SnapshotScope = SnapshotScope {
     tasks: true,

@@ -121,6 +121,7 @@ async fn load_history<'a>(
     path: &str,
     params: &EventParams,
 ) -> Result<StreamStart<'a>, ApiError> {
+    // The clock has milliseconds, and all times of events are in nanoseconds.
     let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     let since = params.since.unwrap_or(0);
 

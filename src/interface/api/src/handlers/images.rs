@@ -1,4 +1,7 @@
 //! Handlers for `/peer/images`, and for the registry lookup of a pushed image.
+//!
+//! To *push* an image is to distribute it to the cluster's nodes without a registry. The *base* of
+//! an upload is an image that this node's engine already has, and whose layers the upload omits.
 
 use crate::Api;
 use crate::request::{self, ParsedRequest, Query};

@@ -104,7 +104,7 @@ pub async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiRes
     response::created(receipt)
 }
 
-/// Checks a secret or config of a release. Returns its warnings.
+/// Checks a secret or config that the deployment of a stack would create. Returns its warnings.
 pub fn check_for_stack(kind: FileKind, spec: &mut ObjectSpec) -> Result<Vec<Warning>, ApiError> {
     let kind = ObjectKind::from(kind);
     drop_unknown_keys(kind, spec)?;
@@ -275,7 +275,8 @@ fn parse_body(
 
 fn drop_unknown_keys(kind: ObjectKind, spec: &mut ObjectSpec) -> Result<(), ApiError> {
     spec.drop_unknown_keys().map_err(request::wrong_type)?;
-    // Only `renew` gives a meaning to an explicit `null`.
+    // `extra` now holds only the known keys that are explicitly `null`. Only `Templating` is kept,
+    // because `renew` takes that as a request to clear the field.
     spec.extra.retain(|key, _| key == "Templating");
 
     if let Some(templating) = &mut spec.templating {

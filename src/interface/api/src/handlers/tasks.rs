@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use up_to_date::UpToDateFilter;
 
 const FILTERS: &[&str] = &[
+    // The docker CLI's internal filter for the tasks that have their service's current spec.
     "_up-to-date",
     "desired-state",
     "id",

@@ -241,6 +241,8 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
 
     // Docker's clients expect a join token for each role.
     let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
+    // `None` writes the settings without a version check. The write also creates a join token for
+    // each role, which Docker's clients expect.
     let write = swarm_settings::write(&spec, port, None, [Role::Full, Role::Worker].into());
     api.agent.request(write).await.map_err(|error| {
         ApiError::unavailable(format!(

@@ -1,4 +1,7 @@
 //! Cluster JSON for `/swarm`, the `Swarm` section of `/info`, and `/peer/status`.
+//!
+//! A *full node* is reported as Swarm's manager. A *condition* is a problem that the cluster has
+//! found, with its fix.
 
 use super::nodes::{liveness, state};
 use super::{tls_info, version};
@@ -32,6 +35,7 @@ pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root:
         id: cluster.id.to_string(),
         version: version(cluster.index),
         created_at: cluster.created.rfc3339(),
+        // The index is a hybrid logical clock, so it contains the time of the last change.
         updated_at: cluster.index.wall().max(cluster.created).rfc3339(),
         spec: swarm_settings::current(cluster),
         tls_info: tls_info(trust_root),

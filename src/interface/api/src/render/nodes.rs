@@ -1,4 +1,7 @@
 //! Docker's `Node` object. Every full node is reported as a manager.
+//!
+//! A *full node* is one that may view and change the cluster, unlike a worker. A node's
+//! *description* is what it reports about itself, and is absent until its first report arrives.
 
 use super::{tls_info, version};
 use peer_api_types::{
@@ -22,6 +25,7 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
         id: view.id.to_string(),
         version: version(view.index),
         created_at: joined.rfc3339(),
+        // The index is a hybrid logical clock, so it contains the time of the last change.
         updated_at: view.index.wall().max(joined).rfc3339(),
         spec: NodeSpec {
             name: view.name.clone(),

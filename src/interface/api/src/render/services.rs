@@ -17,7 +17,8 @@ pub fn service(
 ) -> Service<RawObject, RawObject> {
     let mut rendered_spec = spec::spec(&view.spec_json, insert_defaults);
 
-    // The stored spec of an owned job has its owner's name, for templates.
+    // A service with an `owner` is an internal job, which runs a pre-start hook or a one-off
+    // command of that other service. Its stored spec has the owner's name, for templates.
     if view.service.owner.is_some() {
         rendered_spec.set("Name", &view.service.name);
     }
@@ -110,6 +111,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         .rollout
         .as_ref()
         .filter(|rollout| rollout.to == view.service.current)?;
+    // A rollout without `from` has no earlier revision. It is shown only if it went wrong.
     if rollout.from.is_none() && !rollout.state.is_paused() && !view.service.rolled_back {
         // The initial deployment of a service is not an update.
         return None;

@@ -81,8 +81,8 @@ impl DashboardTls {
         self.files.is_some()
     }
 
-    /// Reads the operator's certificate again and again, until the future is dropped. Files that
-    /// are invalid, for example in the middle of a renewal, do not replace the last valid ones.
+    /// Reloads the operator's certificate until the future is dropped, or returns at once if there
+    /// is none. Invalid files, as in the middle of a renewal, do not replace the last valid ones.
     pub async fn follow_files(self: Arc<Self>) {
         while self.has_own_certificate() {
             tokio::time::sleep(RELOAD_INTERVAL).await;

@@ -129,6 +129,7 @@ pub fn path(name: &str) -> String {
 async fn add(args: &Add, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let name = &args.repo.name;
     let access = read_access(
+        // The prefix of the flags' names, for error messages.
         "--",
         &args.url,
         &args.password_file,

@@ -166,6 +166,7 @@ async fn write_file(
         )));
     };
 
+    // With `trailer`, the agent reports a failure during the download in an HTTP trailer.
     let path = format!("/peer/snapshots/{}/export", snapshot.id);
     let source = ExportSource {
         volume: &snapshot.volume,
@@ -258,6 +259,7 @@ async fn report_unknown_volumes(
 
         let unknown: BTreeSet<String> = snapshots
             .into_iter()
+            // Other clusters may share the repository. Only this cluster's snapshots count.
             .filter(|snapshot| snapshot.other_cluster.is_empty())
             .map(|snapshot| snapshot.volume)
             .filter(|volume| !volume.is_empty() && !known.contains(volume))

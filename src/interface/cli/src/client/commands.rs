@@ -56,7 +56,8 @@ fn id_for_retry(id: Ticket, error: &ApiError, index_before: u64) -> Ticket {
 /// How one run of the CLI sends its commands.
 #[derive(Debug)]
 pub struct CommandPolicy {
-    /// True if the agent should store a command when there is no quorum.
+    /// True if an agent without a quorum should store a command and submit it later, instead of
+    /// refusing it.
     pub queue: bool,
     /// True if the running CLI command accepts `--request-id`.
     pub accepts_request_id: bool,

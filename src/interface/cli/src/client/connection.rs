@@ -67,6 +67,7 @@ impl Transport {
 }
 
 impl Client {
+    /// Sends a request once, and returns the whole body. A status other than 2xx is an error.
     pub(super) async fn round_trip(&self, request: Request<RequestBody>) -> ApiResult<String> {
         let (response, connection) = self.open(request).await?;
 

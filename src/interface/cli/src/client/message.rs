@@ -51,7 +51,8 @@ pub(super) fn build_request(
     Ok(request)
 }
 
-/// Adds the headers of a request that changes the cluster.
+/// Adds the headers of a request that changes the cluster. With `queue`, an agent without a quorum
+/// stores the command and submits it later.
 pub(super) fn into_command(
     mut request: Request<RequestBody>,
     id: Ticket,

@@ -54,7 +54,8 @@ fn installation_for(socket: &Path) -> Installation {
         return Installation::Manual;
     }
 
-    // Only root can look inside the directory.
+    // The first start creates the directory. Only its existence is checked, because only root can
+    // look inside.
     if Path::new(SYSTEM_DATA_DIR).exists() {
         Installation::UsedUnit
     } else {

@@ -52,6 +52,7 @@ impl RestoreArgs {
         // clap requires `--restore-password-file` together with `--restore-repo`.
         let password_file = self.restore_password_file.clone().unwrap_or_default();
         let access = repositories::read_access(
+            // The prefix of the flags' names, for error messages.
             "--restore-",
             url,
             &password_file,

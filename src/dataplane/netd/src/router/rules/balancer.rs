@@ -158,6 +158,7 @@ table ip balance {{
 
         // Hiding a new backend's refusals helps only if a retry can reach another backend.
         let has_several_backends = change.new.is_some_and(|all| all.len() > 1);
+        // Only a backend that joins an installed virtual IP counts as new.
         if old.is_some() && has_several_backends {
             for backend in change.added() {
                 script.starting.added.push(backend.to_string());

@@ -192,7 +192,8 @@ struct Listing {
 }
 
 impl Listing {
-    /// Lists the repository in the parameter `repo`, or else the default one for `volume`.
+    /// Lists all snapshots of the repository in the parameter `repo`, or else of the default one
+    /// for `volume`. With an empty `volume`, the default is the cluster's only repository.
     async fn read(api: &Api, call: &ParsedRequest, volume: &str) -> Result<Self, ApiError> {
         let name = call.query.text("repo").map(str::to_owned);
         let repository = open_repository(&api.agent, name, volume.to_owned()).await?;

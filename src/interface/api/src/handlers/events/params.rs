@@ -1,5 +1,8 @@
 //! The parameters of an `/events` request, and the filters that they apply to cluster events. The
 //! engine filters its own events.
+//!
+//! Every method of `Filters` returns true for a key that the client has not set. For example,
+//! `equals("scope", "swarm")` means that the filters do not exclude that scope.
 
 use crate::events::RecordedEvent;
 use crate::filters::Filters;

@@ -11,6 +11,8 @@
 //!    network is gone, undo step 3.
 //!
 //! Without a quorum, both checks use the local state, so a container can still start.
+//!
+//! A *standalone* container is one that belongs to no service, as from `docker run`.
 
 use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};
@@ -88,6 +90,7 @@ pub async fn attach(
         return passthrough::forward(engine, request).await;
     }
 
+    // The claims last until this function returns.
     let _claims: Vec<_> = used
         .iter()
         .map(|bridge| bridges.claim(bridge.network))

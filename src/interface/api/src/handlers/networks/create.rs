@@ -1,5 +1,8 @@
 //! Handler for `POST /networks/create`, which creates either a cluster network or a network of the
 //! local engine.
+//!
+//! The *bridge* of a cluster network is the engine's network that implements it on this node. A
+//! *release* is one deployment of a stack.
 
 use super::validate::validate_cluster_network;
 use super::{bridges, forward, list_cluster_networks};

@@ -73,6 +73,7 @@ async fn read_deleted_names(response: Response) -> Vec<String> {
 
 /// Removes the unused ones among the `selected` cluster networks, and adds their names to
 /// `deleted`. Stops when the cluster becomes unavailable.
+/// A removal with an unknown outcome is always an error.
 async fn remove_unused(
     api: &Api,
     selected: Vec<&NetworkView>,

@@ -144,6 +144,7 @@ async fn detailed_network(api: &Api, view: &NetworkView) -> Result<Network, ApiE
 /// Returns the engine's network that implements a cluster network on this node, if there is one.
 async fn local_bridge(api: &Api, view: &NetworkView) -> Option<Network> {
     let engine = api.engine.as_ref()?;
+    // The ingress network only carries published ports, and has no network in the engine.
     if view.is_ingress {
         return None;
     }

@@ -123,6 +123,7 @@ pub async fn check_static_addresses(
         };
 
         for ObjectView { object, .. } in networks(api).await? {
+            // The bridge has the network's name, with a suffix if the engine is also in a Swarm.
             if name == object.name || name == name_beside_swarm(&object.name) {
                 check_address_is_free(api, object.id, address).await?;
             }

@@ -35,7 +35,8 @@ pub async fn renew(
     let previous = &find_to_renew(&objects, kind, reference)?.object;
     let versions = Versions::of(previous, &objects);
 
-    // The services that use one of the `old` versions get the new one.
+    // The services that use one of the `old` versions get the new one. With `move=false` the set is
+    // empty, so no service changes.
     let old: BTreeSet<ObjectId> = match call.query.text("move") {
         Some("false") => BTreeSet::new(),
         _ => versions.views.iter().map(|view| view.object.id).collect(),

@@ -27,7 +27,7 @@ pub struct BootstrapParams {
     pub availability: Option<Availability>,
     /// The network settings of a new cluster.
     pub network: NetworkSettingsChange,
-    /// Whether a new cluster has autolock on.
+    /// Whether a new cluster has autolock on, so that a restarted node needs the unlock key.
     pub autolock: bool,
 }
 

@@ -171,6 +171,7 @@ fn default_message(phase: TaskPhase) -> &'static str {
         TaskPhase::Running => "started",
         TaskPhase::Complete => "finished",
         TaskPhase::Shutdown => "shutdown",
+        // For a failure, Swarm keeps the message of the last step that succeeded.
         TaskPhase::Failed => "started",
         TaskPhase::Rejected => "preparing",
     }

@@ -194,6 +194,7 @@ pub(super) async fn check_address_is_free(
     };
 
     let is_local_container = matches!(entry.target, Target::Container(_));
+    // An entry of another network is no conflict, and the engine checks its own containers.
     if entry.network != network || is_local_container {
         return Ok(());
     }
