@@ -1,5 +1,8 @@
 //! Parsers for simple flag values. Each returns the form that the API uses, or an error for clap
 //! to print.
+//!
+//! Some flags are stored as service labels. Their parsers return "" for `none`, because `set_label`
+//! removes a label whose value is empty.
 
 use crate::user_file::read_user_file;
 use peer_api_types::ServiceSpec;

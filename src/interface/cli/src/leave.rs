@@ -1,6 +1,7 @@
 //! `peer leave`: drains the local node and removes it from the cluster.
 //!
-//! The agent then erases the node's keys and state, and exits or returns to standby.
+//! The agent then erases the node's keys and state. It exits, or returns to *standby*, where it
+//! waits to create or join another cluster.
 
 mod drain;
 

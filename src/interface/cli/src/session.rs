@@ -160,6 +160,7 @@ async fn copy_output(
 
         let mut payload = (&mut output).take(length.into());
         match stream {
+            // As in Docker, stream 0 (stdin) is written to stdout too.
             0 | 1 => copy(&mut payload, stdout).await?,
             _ => copy(&mut payload, stderr).await?,
         }

@@ -1,4 +1,7 @@
 //! Replaces the field paths in errors and warnings with Compose keys.
+//!
+//! A *field path* names a field in Docker's JSON, such as `EndpointSpec.Ports[0].TargetPort`. A
+//! *release* is one deploy of a whole stack.
 
 use super::table::ComposeKey;
 use super::{label_key, last_field_name, look_up};
@@ -11,6 +14,7 @@ const INVALID_TEMPLATE: &str =
 
 /// Returns `<key path>: <reason>` for a message about `field`, or `None` if the field has no key.
 fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<String> {
+    // `rest` is the part of `field` below the key's own field, such as `[0].TargetPort`.
     let (key, rest) = look_up(field, |row| row.key)?;
     let (index, subpath) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((index, subpath)) => (Some(index), subpath),
@@ -59,6 +63,7 @@ pub fn spec_error(error: &SpecError, service: &str) -> CliError {
 
 /// Converts a reason to refuse a release, using Compose keys where possible.
 pub fn plan_error(PlanError { part, error, hint }: &PlanError) -> CliError {
+    // `part` is a path in the Compose files, such as `services.web`, or empty for the whole stack.
     let translated = match (part.strip_prefix("services."), error.field_and_reason()) {
         (Some(service), Some(parts)) => message_with_key(parts, service),
         (None, Some(("Driver", reason))) => Some(format!("{part}.driver: {reason}")),

@@ -1,4 +1,6 @@
 //! Replaces the field paths in errors and warnings with command-line flags.
+//!
+//! A *field path* names a field in Docker's JSON, such as `EndpointSpec.Ports[0].TargetPort`.
 
 use super::table::Flag;
 use super::{label_key, last_field_name, look_up};
@@ -49,6 +51,7 @@ pub fn short_name(field: &str) -> String {
 
 /// Returns `<flag>: <reason>` for a message about `field`, or `None` if the field has no flag.
 fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Option<String> {
+    // `rest` is the part of `field` below the flag's own field, such as `[0].TargetPort`.
     let (flag, rest) = look_up(field, |row| row.flag)?;
     let flag = flag.name_in(command);
 

@@ -33,6 +33,7 @@ pub enum ComposeKey {
     Indexed(&'static str),
 }
 
+/// The arguments of each `row` are the field's path, its flag and its Compose key.
 pub const ROWS: &[Row] = &[
     row("Name", flag("--name"), Some(ComposeKey::Service)),
     // Labels

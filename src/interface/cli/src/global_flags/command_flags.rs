@@ -1,7 +1,10 @@
 //! The global flags `--queue` and `--request-id`, and the commands that accept them.
 //!
-//! Both flags describe one request. A command whose requests depend on each other, such as
-//! `peer stack deploy`, accepts neither.
+//! Without a quorum, `--queue` stores a change on the node. `--request-id` repeats a change whose
+//! outcome was unknown, without applying it twice.
+//!
+//! Both flags describe one request. A command whose requests depend on each other, such as `peer
+//! stack deploy`, accepts neither.
 
 use super::{global_flag, innermost, is_global_flag};
 use crate::client::CommandPolicy;
@@ -73,6 +76,7 @@ pub fn args() -> [Arg; 2] {
 
 /// Returns the policy that the flags select. Fails if the command does not accept one of them.
 pub fn policy(matches: &ArgMatches) -> Result<CommandPolicy, CliError> {
+    // Walk to the innermost subcommand. `--queue` counts at any level.
     let mut names = Vec::new();
     let mut queue = matches.get_flag(QUEUE_ARG);
     let mut leaf = matches;

@@ -319,6 +319,7 @@ impl NodeAdder<'_> {
             return Ok(());
         };
 
+        // `peer cluster upgrade` later reads the node's SSH destination from `SSH_LABEL`.
         let edit = |spec: &mut NodeSpec| {
             spec.labels
                 .insert(SSH_LABEL.to_owned(), self.args.hosts[index].to_string());

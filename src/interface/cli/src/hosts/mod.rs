@@ -135,6 +135,7 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     if let Some(failure) = &own.network.failure {
         return Ok(Some(format!("its cluster network has failed: {failure}")));
     }
+    // A node that takes part in the cluster network reports its kind of tunnel, such as `vxlan`.
     if own.network.unavailable.is_none() && own.network.tunnel.is_empty() {
         return Ok(Some("its network daemon does not respond".to_owned()));
     }
@@ -144,6 +145,7 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     };
 
     let nodes: Vec<Node> = client.get("/nodes").await?;
+    // A node's *admission* is the cluster's record of how it joined.
     let is_listed_as_ready = nodes
         .iter()
         .filter(|node| proof::admission(node).is_some())

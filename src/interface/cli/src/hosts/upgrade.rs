@@ -267,6 +267,7 @@ async fn upgrade_node(
 }
 
 /// Sends the unlock key, if there is one, to a host that proves that it runs the full node `id`.
+/// With autolock, a restarted agent needs that key. Docker's API calls a full node a manager.
 ///
 /// The node may have been demoted or removed since the checks, and the key rotated. The key is read
 /// before the node's record, so that the host cannot get a key that is newer than its role.

@@ -1,4 +1,7 @@
 //! `peer tls renew`: requests a new certificate for a host, and waits for the result.
+//!
+//! The cluster *orders* a certificate from an ACME CA, and repeats a failed *attempt* later. The
+//! wait succeeds when the serial number changes, and fails if the next attempt is in the future.
 
 use super::{CERTIFICATES_PATH, is_ordered, print_warnings, whole_seconds};
 use crate::client::{ApiResult, Client, with_query};
@@ -85,6 +88,7 @@ pub async fn renew(
     Err(CliError::interrupted())
 }
 
+/// Returns the certificate that the cluster orders for `host`. It ignores those of other sources.
 async fn fetch_certificate(host: &str, client: &Client) -> ApiResult<Option<TlsCertificate>> {
     let certificates: Vec<TlsCertificate> = client.get(CERTIFICATES_PATH).await?;
     Ok(certificates

@@ -148,6 +148,7 @@ fn read_ca_file(path: &str) -> Result<String, CliError> {
         ca_pem: Some(pem.clone()),
         ..Default::default()
     };
+    // Applying the change validates it. The resulting settings are not needed.
     match change.apply_to(Default::default()) {
         Ok(_) => Ok(pem),
         Err(error) => Err(CliError::new(format!("--acme-ca-file {path}: {error}"))),

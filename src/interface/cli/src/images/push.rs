@@ -101,6 +101,7 @@ async fn upload(
 
     // There are at most two attempts: the second one omits no layer.
     loop {
+        // The engine has the first `known.count` layers in its image `known.base`.
         let omitted = known.count.to_string();
         let parameters = [
             ("name", name),

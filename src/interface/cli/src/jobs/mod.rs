@@ -1,5 +1,8 @@
 //! Scheduled jobs, pre-start hooks and one-off commands. This file reads their runs, and the
 //! submodules have their commands and flags.
+//!
+//! A *run* is one numbered execution of a job. A *pre-start hook* runs before the tasks of a new
+//! revision start. A service *owns* the jobs that run its hook and its one-off commands.
 
 pub mod cancel;
 pub mod flags;

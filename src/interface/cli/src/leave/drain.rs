@@ -194,7 +194,7 @@ pub(super) fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
 /// Fails if all other nodes are down. The drain would never end, and the removal would be refused.
 pub(super) fn check_other_node_is_up(status: &ClusterStatus) -> Result<(), CliError> {
     let nodes = &status.nodes;
-    // The `+ 1` is this node.
+    // `away` counts the stopped nodes that are expected to return. The `+ 1` is this node.
     let is_other_node_up = nodes.down + nodes.away + 1 < nodes.total;
     let has_just_joined = status.voters.is_empty();
     if is_other_node_up || has_just_joined {

@@ -232,6 +232,7 @@ impl LineFormatter {
             _ => service_id.to_owned(),
         };
 
+        // A task of a global service has no slot, so the id of its node takes that place.
         let slot = match task.slot {
             None | Some(0) => node.to_owned(),
             Some(slot) => slot.to_string(),

@@ -62,6 +62,7 @@ pub async fn cut_over(
         stop_in_swarm(swarm, service).await?;
     }
 
+    // The *owner* of an ingress port is the cluster that receives its new connections.
     let early: Vec<&ServicePlan> = group
         .unfinished()
         .filter(|service| service.is_early())
@@ -80,7 +81,7 @@ pub async fn cut_over(
     // Swarm's early tasks may still have open connections. Give those time to end.
     handover::wait_until_drained(migration, &early, Owner::Peer, console).await?;
 
-    // An early service without a phase still runs in Swarm.
+    // A service without a phase has no journal entry, so it still runs in Swarm.
     for service in early.iter().filter(|service| service.phase.is_none()) {
         console.note(&format!("{name}: stopping {} in Swarm", service.name));
         stop_in_swarm(swarm, service).await?;

@@ -74,8 +74,9 @@ pub fn is_ready(node: &Node) -> bool {
 
 /// Returns true if the hostname and the address of `peer` may pair it with `swarm`.
 ///
-/// A worker reports both itself, and could claim another machine's labels and tasks with them. It
-/// must therefore have joined from the Swarm node's address, or be confirmed by an operator.
+/// A worker is not trusted, and it reports its own hostname and address. It could thus claim
+/// another machine's labels and tasks. It must therefore have joined from the Swarm node's address,
+/// or be confirmed by an operator.
 fn may_pair(swarm: &Node, peer: &Node) -> bool {
     if peer.spec.role != NodeRole::Worker {
         return true;

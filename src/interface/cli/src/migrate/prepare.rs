@@ -55,6 +55,7 @@ pub async fn prepare(
     if !group.is_interrupted() {
         for service in early_services(group) {
             console.note(&format!("{name}: starting {} on peer", service.name));
+            // Swarm keeps serving the ingress ports until the second half of the move.
             create(migration, service, Owner::Swarm).await?;
         }
         pull_images(migration, group, console).await?;
@@ -97,6 +98,7 @@ pub async fn create(
     set_owner(&mut spec, owner);
     resolve_references(peer, &mut spec).await?;
 
+    // `is_on_peer` means that the migration created this service. Never overwrite another one.
     let path = match peer.service(&service.name).await? {
         Some(existing) if service.is_on_peer => format!(
             "{}/update?version={}",

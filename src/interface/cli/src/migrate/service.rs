@@ -184,6 +184,7 @@ impl ServicePlan {
     /// Returns true if the service's data, ports and restart policy let its tasks start on peer
     /// while Swarm still runs it.
     fn can_start_early(&self, parsed: &model::ServiceSpec) -> bool {
+        // The empty set means that no volume is bound yet. `has_local_data` covers the volumes.
         if !parsed.is_stateless(&BTreeSet::new()) || self.has_local_data {
             return false;
         }
@@ -247,7 +248,8 @@ fn new_journal(spec: &ServiceSpec, tasks: &[&Task], nodes: &NodeMap) -> Journal 
     }
 }
 
-/// Returns a problem if an ingress port is private, which peer refuses during a migration.
+/// Returns a problem if an ingress port is *private*: it has the option `listen` or `allow`. peer
+/// refuses such a port during a migration.
 fn private_port_problem(spec: &model::ServiceSpec) -> Option<String> {
     let mut ports = spec.ports.iter();
     let port = ports.find(|port| {

@@ -1,4 +1,7 @@
 //! `peer network check`: prints which nodes cannot reach each other, and what to open.
+//!
+//! A *path* is a pair of nodes. It carries the connection between their agents, and the *tunnel*
+//! for the traffic of containers. Both use one UDP port.
 
 use crate::client::Client;
 use crate::console::Console;

@@ -200,6 +200,7 @@ fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
         Some(last) => format!("{}-{last}", port.port),
         None => port.port.to_string(),
     };
+    // A port is *unmatched* if its `listen` option matches no address of this node.
     let state = if port.unmatched {
         "unmatched"
     } else if port.blocked.is_empty() {

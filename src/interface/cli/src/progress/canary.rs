@@ -69,6 +69,7 @@ impl CanaryProgress {
         display.set("canary steps", &canary::steps(status));
 
         let mut state = canary::state(status, countdown_from);
+        // A step is *held* if its time is over, but it has had too little traffic to end.
         if canary::is_held(status) {
             state += &format!("; to continue now: peer service promote {service}");
         }

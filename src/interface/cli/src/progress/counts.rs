@@ -403,6 +403,7 @@ fn is_up(task: &Task) -> bool {
 
 /// Returns true if the task has exited with code 0 and is not restarted.
 fn has_completed(task: &Task) -> bool {
+    // `peer_restarts_exhausted` means that the restart policy allows no further attempt.
     task.status.state == TaskState::Complete && task.peer_restarts_exhausted
 }
 

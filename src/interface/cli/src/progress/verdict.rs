@@ -87,6 +87,7 @@ impl ServicePoll {
             return error;
         }
 
+        // With `has_swarm_wording`, the text is the docker CLI's, which repeats the update's state.
         let mut paused = "paused";
 
         // The error may be printed after a rollback, when the update is no longer paused.

@@ -2,6 +2,9 @@
 //!
 //! [`ServiceWatcher::step`] is one round: it reads the cluster's verdict, updates the display, and
 //! checks the time limits.
+//!
+//! The *verdict* is the outcome of the awaited revision: in progress, converged, or a failure.
+//! `target.operation` is what the command did. It determines which verdicts are a success.
 
 use super::canary::CanaryProgress;
 use super::countdown::{Countdown, monitor_period};

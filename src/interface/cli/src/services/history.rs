@@ -1,4 +1,7 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
+//!
+//! A revision's *verdict* is the outcome of its rollout, with the cause of a failure. A *release*
+//! here is its canary release, which is *promoted* once it has passed all steps.
 
 use super::revision_summary;
 use crate::canary;
@@ -176,6 +179,7 @@ fn note_cell(revision: &Revision, rollout: &str, no_trunc: bool) -> String {
     if verdict.state == VerdictState::Superseded && !was_rolled_back && release.is_none() {
         notes.push("superseded".to_owned());
     }
+    // An unfinished rollout started from this revision, and its tasks still run.
     if revision.fallback {
         notes.push("still serving".to_owned());
     }

@@ -63,7 +63,8 @@ pub async fn print_services(
     Ok(())
 }
 
-/// Prints what the tables of services and tasks do not show: port conflicts and an unfinished hook.
+/// Prints what the tables of services and tasks do not show: port conflicts, and an unfinished
+/// pre-start hook, which must succeed before the new tasks start.
 pub fn print_notes(service: &Service, console: &mut Console) {
     for reason in &service.peer_port_conflicts {
         console.note(&format!("note: {reason}"));

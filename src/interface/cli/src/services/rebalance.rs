@@ -143,6 +143,7 @@ async fn wait_for_rebalancing(
     }
     check_tasks_moved(service, client).await?;
 
+    // The moves do not change the spec, so this waits for the latest revision.
     let target = WaitTarget {
         id: &service.id,
         display_name: &service.name,

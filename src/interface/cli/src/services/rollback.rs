@@ -25,6 +25,7 @@ pub(super) async fn roll_back(
     let was_rolled_back = current.update_state().is_some_and(UpdateState::is_rollback);
     let undoes_rollback = to.is_none() && was_rolled_back && !may_be_retry;
 
+    // The previous revision may do one-time work, such as a database migration, and would redo it.
     let repeats_work = to.is_none() && one_shot::is_repeated_by_rollback(&current, client).await?;
 
     let version = current.version.index.to_string();

@@ -24,6 +24,7 @@ pub(super) async fn update(
     let wait_args = args.shared.options.wait_args;
     if args.rollback {
         let (service, spec) = fetch_and_edit(args, client).await?;
+        // The flags are applied only to detect those that would change the spec.
         if spec != service.spec {
             return Err(CliError::usage(
                 "other flags may not be combined with --rollback",
@@ -98,6 +99,7 @@ async fn send_update(args: &Update, client: &Client) -> Result<SentUpdate, CliEr
 
     let options = &args.shared.options;
     let send_auth = options.with_registry_auth == Some(true);
+    // The spec of the first attempt, once its image is *pinned*: resolved to a digest.
     let mut pinned: Option<ServiceSpec> = None;
     let mut image = ImageResolution::default();
     let mut attempt = 1;
@@ -113,6 +115,7 @@ async fn send_update(args: &Update, client: &Client) -> Result<SentUpdate, CliEr
             image = resolve_image(&mut spec, deployed, options, client).await?;
             pinned = Some(spec.clone());
         } else if attempt == 1 && send_auth {
+            // The image stays the same, so only its registry credentials are read.
             image = ImageResolution::new(spec.image(), &mut registries_for(options), Vec::new())?;
         }
 

@@ -116,6 +116,7 @@ impl SshAgent {
         let stream = match self.start_relay("peer dial-stdio --multiplex").await {
             Ok(Relay::Multiplexed(stream)) => stream,
             Err(failure) if failure.code != Some(USAGE_ERROR) => return Err(failure.error),
+            // The host has ignored `--multiplex`, or its `peer` lacks that option.
             Ok(Relay::Single(_)) | Err(_) => {
                 *state = SharedRelay::Unsupported;
                 return Ok(None);

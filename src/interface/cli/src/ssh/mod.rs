@@ -153,6 +153,7 @@ impl Session {
     /// Returns the command that runs `line` on the host, with the session's control socket.
     fn ssh(&self, options: &[&str], can_prompt: bool, line: &str) -> Command {
         let mut ssh = Command::new("ssh");
+        // No terminal, no agent forwarding and no X11 forwarding. `-S` names the control socket.
         ssh.args(["-T", "-a", "-x", "-S"])
             .arg(self.dir.join("socket"));
 

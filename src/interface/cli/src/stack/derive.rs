@@ -4,6 +4,9 @@
 //! content and the versions of secrets. It also has the record of its files. Loading that record
 //! gives the *base* with the release's own variables, and the *new* stack with the other ones. The
 //! difference between those two is merged into the stored manifest.
+//!
+//! A *release* is one deploy of a stack, and its *manifest* has the resulting specs and objects. To
+//! *pin* an image is to add its digest. `Dialect::Project` marks a stack from `peer deploy`.
 
 mod merge;
 #[cfg(test)]
@@ -194,6 +197,7 @@ fn merge_services(
         new.services[index].spec = spec;
     }
 
+    // This label groups the services that share volumes, so changed mounts can make it outdated.
     if has_other_mounts && new.dialect == Dialect::Project {
         for service in &mut new.services {
             service.spec.labels_mut().remove(VOLUME_GROUP_LABEL);
@@ -214,6 +218,7 @@ fn keep_versions(
     let base = objects_of(base).map(|(kind, it)| ((kind, &it.name), it.content.as_ref()));
     let base = BTreeMap::from_iter(base);
 
+    // `objects` was made from `new`, so both have the secrets and configs in the same order.
     for (object, (kind, loaded)) in objects.iter_mut().zip(objects_of(new)) {
         let Some(content) = &loaded.content else {
             continue;

@@ -86,6 +86,9 @@ impl NodeAdder<'_> {
 
     /// Checks a host that is a node already, and has reported `status`. It must be a member of the
     /// cluster `cluster_id`. Returns the cluster's record of that member.
+    ///
+    /// With `--init`, the first host determines the cluster. This then sets `cluster_id` and
+    /// `self.cluster`, which are `None` before.
     async fn verify_member(
         &mut self,
         index: usize,

@@ -94,7 +94,9 @@ struct Lookup {
 /// count a lookup as a pull, and it runs each credential helper once.
 pub struct Registries {
     policy: CredentialPolicy,
+    /// The `X-Registry-Auth` value by registry. `Ok(None)` means that the user has not logged in.
     credentials: BTreeMap<String, Result<Option<String>, CliError>>,
+    /// The lookups so far, by image.
     lookups: BTreeMap<String, Lookup>,
 }
 

@@ -202,6 +202,7 @@ impl Group {
         let mut problems = Vec::new();
         // The Swarm node of each volume that the services so far bind.
         let mut volume_nodes = BTreeMap::new();
+        // A service is unfinished until its move is complete.
         for service in self.unfinished() {
             let mut own = service.problems.clone();
             own.extend(self.conflicts_on_peer(service, plan));
@@ -243,7 +244,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns why peer would refuse `service` after one of the services before it in this group.
+    /// Returns a problem if an earlier service in this group runs the same program on a volume of
+    /// `service`. peer refuses such a second instance.
     fn second_instance_problem(&self, service: &ServicePlan) -> Option<String> {
         self.services
             .iter()

@@ -87,12 +87,14 @@ async fn data_nodes(
     service: &ServicePlan,
     entry: &Journal,
 ) -> Result<Vec<String>, CliError> {
+    // Only a *bound* volume, whose node peer records, can have moved since the entry was written.
     let mut nodes = entry.data_nodes.clone();
     if !service.has_bound_volumes() {
         return Ok(nodes);
     }
 
     let list: VolumeList = migration.peer.get("/peer/volumes").await?;
+    // Both lists have one element per replica.
     for (node, names) in nodes.iter_mut().zip(&service.bound_volumes) {
         let Some(volume) = list
             .volumes

@@ -57,6 +57,7 @@ impl ServicePlan {
         }
 
         self.bound_volumes = (1..=replicas)
+            // The same spec supplies the mounts and the replica count, unlike in `local_volumes`.
             .map(|slot| claimed_volumes(parsed, parsed, slot))
             .collect();
 
@@ -72,6 +73,8 @@ impl ServicePlan {
             return;
         }
 
+        // No replica has a bound volume of its own. If the tasks still write to storage that peer
+        // binds, they share it, and peer runs them all on one node.
         if parsed.binds_volumes() && machines.len() > 1 {
             self.problems.push(
                 "its replicas have data on several nodes, but peer runs replicas that share data \
@@ -198,11 +201,14 @@ fn claimed_volumes(
     current: &model::ServiceSpec,
     slot: u32,
 ) -> Vec<String> {
+    // The service has no id on peer yet. Any id works, because the plan refuses a mount source that
+    // contains it.
     let claims = parsed.volume_claims(current, PublicId::from_u128(0), Slot::Replica(slot));
 
-    // A *claim* is one named volume or host directory of the task. Unless it is exclusive, it is
-    // bound only if it is a single replica's volume: several replicas can each have their own copy,
-    // and a directory that is only read is usually on every node.
+    // A *claim* is one named volume or host directory of the task. It is *exclusive* if no other
+    // task of the service may write to it. Any other claim is bound only if it is a single
+    // replica's volume: several replicas can each have their own copy, and a directory that is only
+    // read is usually on every node.
     let is_single = current.mode == Mode::Replicated(1);
     claims
         .into_iter()

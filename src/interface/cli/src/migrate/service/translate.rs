@@ -15,6 +15,7 @@ use peer_model::spec::migrate_networks;
 impl ServicePlan {
     /// Replaces network ids with names. Returns true if all networks are overlays.
     pub(super) fn rewrite_networks(&mut self, networks: &[Network]) -> bool {
+        // This moves the deprecated top-level list of networks into the task template.
         migrate_networks(&mut self.spec);
 
         let mut has_only_overlays = true;
@@ -162,6 +163,7 @@ impl ServicePlan {
         if let Some(rejection) = &parsed.task.container.rejection {
             self.problems.push(rejection.clone());
         }
+        // The service is new on peer, so neither of the next two checks gets an earlier spec.
         if let Err(error) = parsed.check_replicas(&[]) {
             self.problems
                 .push(format!("peer refuses its spec: {error}"));

@@ -346,6 +346,7 @@ impl RolloutFlags<'_> {
             return;
         }
 
+        // A spec without these settings starts from Docker's defaults.
         let config = config.get_or_insert_with(|| UpdateConfig {
             parallelism: Some(1),
             failure_action: Some(FailureAction::Pause),

@@ -1,4 +1,7 @@
 //! One run of `docker build`.
+//!
+//! A *base* is an image that a build reads, as in `FROM`. A job's `own_bases` are built by this
+//! deploy, and its `other_bases` are not.
 
 use super::BuildArgs;
 use super::builder::{Builder, add_each, can_export_cache};
@@ -94,6 +97,8 @@ impl Runner<'_> {
     fn dockerfile(&self, job: &BuildJob, dir: &Path) -> io::Result<Option<PathBuf>> {
         let temporary = dir.join("Dockerfile");
         let context = self.project.contexts.get(&job.images[0]);
+        // `rules` is a `.dockerignore` that also hides the files with secrets or local data.
+        // BuildKit reads it only next to the Dockerfile, which is therefore copied below.
         let rules = context.and_then(|context| context.rules_without(&job.build.private_files));
 
         if let Some(rules) = &rules {

@@ -1,4 +1,8 @@
 //! The three-way merge of one service's spec.
+//!
+//! A deploy loads a spec from the Compose files and then edits it: it *pins* the image to a digest,
+//! and replaces the mounts of local paths. When the stack's variables change, this merge keeps
+//! those edits, because they cannot be repeated without the project's folder.
 
 use crate::stack::folder::mounts_of;
 use peer_api_types::{Mount, MountType, ServiceSpec};
@@ -57,7 +61,8 @@ impl SpecVersions<'_> {
             remove_pin(&mut stored, self.base);
         }
 
-        // The mounts are a list, but the deploy has replaced or removed them one by one.
+        // The deploy has replaced or removed single mounts, so `merge_mounts` merges them by
+        // target. With equal mounts in `base` and `new`, the JSON merge below keeps that result.
         if self.changes_mounts() {
             base.container_mut().mounts = self.new.container().and_then(|it| it.mounts.clone());
             stored.container_mut().mounts = Some(self.merge_mounts()?);

@@ -94,6 +94,7 @@ impl Dockerfile {
                 ("FROM", [base, ..]) => {
                     let base = expand(base, &global_args);
                     let inherited = workdirs.get(&base).cloned().unwrap_or_default();
+                    // A stage starts with all files of its base, as after `COPY --from=base / /`.
                     dockerfile.add_copy(Some(&base), "/", PathBuf::from("/"));
 
                     // `FROM base AS base` names an image, although a stage gets that name.

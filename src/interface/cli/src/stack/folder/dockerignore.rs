@@ -102,6 +102,7 @@ impl Token {
                     let is_listed = ranges.iter().any(|&(low, high)| (low..=high).contains(&c));
                     before[index] && is_listed != *is_negated
                 }
+                // `after[index]` means that this `*` has matched up to the previous character.
                 Self::AnyName => after[index] && c != '/',
                 Self::AnyDirectories => has_started && c == '/',
                 Self::Anything => has_started,
