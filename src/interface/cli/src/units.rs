@@ -29,6 +29,7 @@ pub fn parse_since(text: &str) -> Result<Since, InvalidTime> {
         return Ok(Since::Ago(nanos));
     }
 
+    // The range excludes NaN and huge values, for which `from_secs_f64` would panic.
     let seconds = text
         .parse::<f64>()
         .ok()

@@ -115,7 +115,8 @@ fn virtual_ip_support<'a>(
     VirtualIp::FromSubnets(subnets.unwrap_or_default())
 }
 
-/// Makes `address` an auxiliary address of the subnet that has it.
+/// Reserves `address` for the service `owner`, as an *auxiliary address*: one that the subnet never
+/// assigns to a task.
 fn reserve(address: Ipv4Addr, owner: &str, subnets: &mut [IpamConfig]) -> Result<(), KeyError> {
     // The cluster uses only the first IPv4 subnet.
     let first = subnets.iter_mut().find_map(|config| {

@@ -6,6 +6,9 @@
 //!
 //! An *additional context* is a further input of a build. It can be the image of another service,
 //! which must then be built too.
+//!
+//! A service is *enabled* unless it belongs only to profiles that are not selected. *Private files*
+//! hold variables, secrets or keys, and must not get into any image.
 
 mod inputs;
 
@@ -243,6 +246,7 @@ fn image_name(
 ) -> Result<String, ComposeError> {
     let text = match service.non_empty("image")? {
         Some(image) => image,
+        // `scoped` adds the stack's name as a prefix.
         None => context.scoped(short_name).to_ascii_lowercase(),
     };
 

@@ -106,7 +106,8 @@ pub fn convert(
     })
 }
 
-/// Applies [`deploy::allow_completion`] to each service. `enabled` has their definitions.
+/// Gives each service that looks like a script the restart policy `on-failure`, so that it does not
+/// repeat forever. `enabled` has the definitions of the services.
 fn allow_completions(services: &mut [Service], enabled: &Field<'_>) {
     let awaited = services
         .iter()
@@ -222,7 +223,7 @@ fn convert_services(
     Ok(services)
 }
 
-/// Returns the error for a key that the table does not have.
+/// Returns the error for a key that Compose files do not have, with a suggestion if there is one.
 pub fn unknown_key_error(UnknownKey { path, suggestion }: UnknownKey) -> ComposeError {
     match suggestion {
         Some(suggestion) => ComposeError::MisspelledKey(path, suggestion),

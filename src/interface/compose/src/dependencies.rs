@@ -118,6 +118,7 @@ fn remove_impossible(
                 && dependency.condition == Condition::Healthy
                 && lacks_health_check(spec)
             {
+                // Only `peer stack deploy` warns, because it lacks this rule.
                 // In a project that works with Docker Compose, the image has a health check.
                 report.warn(
                     &format!("services.{}.depends_on.{name}", services[index].short_name),
@@ -159,6 +160,7 @@ fn apply_no_restart(services: &mut [Service]) {
 }
 
 /// Returns the reason why the service with `spec` can never meet `condition`, if there is one.
+/// `spec` is `None` if no enabled service has the dependency's name.
 fn obstacle(spec: Option<&ServiceSpec>, condition: Condition) -> Option<Obstacle> {
     let Some(spec) = spec else {
         return Some(Obstacle::Undefined);

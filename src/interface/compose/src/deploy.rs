@@ -45,6 +45,7 @@ pub fn convert_deploy(
         Some(field) => Some(placement(&field)?),
         None => Some(Placement::default()),
     };
+    // This counter forces an update when it changes. A deploy always sends 0.
     task.force_update = Some(0);
 
     // docker stack deploy ignores the platform.
@@ -147,6 +148,7 @@ fn legacy_restart_policy(
     let (condition, max_attempts) = match name {
         "" => return Ok(None),
         "no" | "none" => {
+            // This notes, for a warning, that `docker stack deploy` would ignore the value.
             report.record_applied(&restart.path);
             (RestartCondition::None, None)
         }

@@ -2,6 +2,9 @@
 //!
 //! `docker stack` ignores these keys. `peer` stores them as service labels, which
 //! `peer_model::spec::devices` parses.
+//!
+//! `report.record_applied` notes such a key for a warning. `report.apply_or_refuse` does the same
+//! for a valid value. For an invalid one, it returns `None`, and the load fails at its end.
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};

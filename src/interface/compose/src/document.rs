@@ -1,4 +1,7 @@
 //! Reading and interpolating Compose files as untyped trees.
+//!
+//! The *dialect* selects the rules: those of Docker Compose for `peer deploy`, or those of `docker
+//! stack deploy` for `peer stack deploy`.
 
 use crate::context::{Context, LoadReport};
 use crate::dialect::{Dialect, Rule};
@@ -97,7 +100,8 @@ fn keep_merge_tags(
             return Err(ComposeError::TagInStack(file, tag.line, tag.name));
         }
 
-        // Docker Compose accepts such a tag, but keeps what it was meant to remove.
+        // The tag is not on a value that only mapping keys lead to. Docker Compose accepts such a
+        // tag, but keeps what it was meant to remove.
         if tag.keys().is_none_or(|keys| keys.is_empty()) {
             return Err(ComposeError::MisplacedTag(file, tag.line, tag.name));
         }

@@ -132,6 +132,7 @@ fn expand(
     lookup: &dyn Fn(&str) -> Option<Definition>,
     fail: &dyn Fn(LineError) -> Box<EnvFileError>,
 ) -> Result<Definition, Box<EnvFileError>> {
+    // A value inherits the error of any variable that it uses.
     let mut unset_error = None;
     let mut value_of = |used: &str| {
         let definition = lookup(used)?;
@@ -297,6 +298,7 @@ fn unescape(quoted: &str) -> String {
             Some('r') => text.push('\r'),
             Some('t') => text.push('\t'),
             Some('v') => text.push('\x0b'),
+            // The later expansion of variables turns `$$` into a literal `$`.
             Some('$') => text.push_str("$$"),
             Some(escaped @ ('"' | '\\')) => text.push(escaped),
             // `\0101` is the character 0o101. With other digits, only the zero is dropped.

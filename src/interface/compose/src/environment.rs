@@ -2,6 +2,9 @@
 //!
 //! `peer deploy` reads an `env_file` like `.env`. For `docker stack deploy`, a value is the rest of
 //! its line, so quotes, `#` and `$` have no special meaning.
+//!
+//! The *deploy's variables* come from the process, from the cluster, which stores some for each
+//! stack, and from files such as `.env`.
 
 use crate::context::{Context, LoadReport};
 use crate::dialect::Rule;
@@ -100,6 +103,7 @@ fn read_env_file(
     };
 
     // The file's values can use the deploy's variables, and else the service's `environment`.
+    // `peek` does not mark a variable as used, because the line may turn out to be unused.
     let outer = |name: &str| {
         let in_service = || Some(Definition::complete(own.get(name)?.as_ref()?));
         context.variables.peek(name).or_else(in_service)

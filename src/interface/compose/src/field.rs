@@ -309,6 +309,7 @@ fn long_duration(text: &str) -> Option<u64> {
 
     let rest = match &text[end + 1..] {
         "" => 0,
+        // Only one more `w` or `d` may follow, which bounds the recursion.
         rest if rest.matches(['w', 'd']).count() > 1 => return None,
         rest => long_duration(rest)?,
     };

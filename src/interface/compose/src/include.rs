@@ -28,6 +28,7 @@ pub fn value_of_variable<'a>(
     context: &Context<'a>,
 ) -> Option<&'a str> {
     let included = object.value[INCLUDED_VALUE_KEY][name].as_str();
+    // `get_private` keeps the value out of the record that the cluster receives.
     included.or_else(|| context.variables.get_private(name))
 }
 
@@ -53,6 +54,8 @@ pub fn merge_files(
             let entries = entries
                 .filter(|entries| !entries.is_null())
                 .unwrap_or(json!([]));
+            // This gives each key the one syntax in which it is merged. `&[]` is the key path of
+            // the top of the file.
             normalize(&mut document.value, &[], dialect);
 
             // Includes come first, because a service can extend an included one.
@@ -136,6 +139,7 @@ fn load(
         return Err(fail(IncludeError::TooDeep(MAX_DEPTH)));
     }
 
+    // This fails if the entry uses a variable that is not set.
     unset::check(entry)?;
     let include = Include::parse(entry, context)?;
     let absolute = |path: &PathBuf| clean(&context.dir.join(path));
@@ -183,6 +187,7 @@ fn load(
         }
     }
 
+    // Repeated includes multiply the size, so each copy counts against a limit.
     report.count_copy(&sections)?;
     Ok(sections)
 }

@@ -180,6 +180,7 @@ fn expand_braced(
     let operator = chars.next();
     let operand = chars.as_str();
 
+    // `-` supplies a default, `?` requires a value, and `+` replaces a value that is set.
     match (operator, value) {
         (Some('-' | '?'), Some(value)) => Ok(value),
         (Some('-'), None) | (Some('+'), Some(_)) => expand(operand, variables, unset, depth + 1),

@@ -42,7 +42,7 @@ enum Case {
     Always,
     /// The command is `peer stack deploy`.
     InStack,
-    /// The value is one of these words.
+    /// The value is one of these words, which are separated by spaces.
     Value(&'static str),
     /// The value is one of these words, and the service has no `build`.
     ValueWithoutBuild(&'static str),
@@ -56,6 +56,7 @@ impl Case {
     fn holds(self, field: &Field<'_>, parent: &Field<'_>, dialect: Dialect) -> bool {
         match self {
             Self::Always => true,
+            // Only `peer deploy` has this rule.
             Self::InStack => !dialect.has(Rule::AppliesKeysOfCompose),
             Self::Value(words) => is_one_of(field, words),
             // `extract_builds` has replaced each `build` with a null, so only a missing key means
@@ -134,6 +135,7 @@ pub fn check(field: &Field<'_>, place: &str, context: &Context<'_>, report: &mut
             check(&child, &place_of(place, "*"), context, report);
             continue;
         };
+        // Compose files may have any extension key.
         if key.starts_with("x-") {
             continue;
         }

@@ -110,8 +110,9 @@ fn add_alias(
         .filter(|network| is_on(&services[link.source], &network.name))
         .filter(|network| is_on(target, &network.name));
 
-    // Prefer a network that the project creates, because other stacks could see the alias on an
-    // external one. As in Docker, a link without a shared network has no effect.
+    // Prefer a network that the project creates (`false` sorts first), because other stacks could
+    // see the alias on an external one. As in Docker, a link without a shared network has no
+    // effect.
     let Some(network) = shared.min_by_key(|network| network.create.is_none()) else {
         return Ok(());
     };

@@ -2,6 +2,9 @@
 //!
 //! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
 //! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
+//!
+//! An *environment* (`env_name`), such as `staging`, adds its *own files*: `compose.staging.yaml`
+//! and `.env.staging`. The type `Environment` is unrelated, and holds the variables.
 
 use crate::build::{self, Build};
 use crate::context::{Context, LoadReport};
@@ -49,7 +52,8 @@ pub struct Stack {
     pub dir: PathBuf,
     /// The names of the selected Compose files and variable files, relative to `dir`.
     pub file_names: Vec<String>,
-    /// The record of this load, for [`Source::parse`]. It has passwords.
+    /// The inputs of this load as JSON: the texts of the files, and the variables that were used.
+    /// It can contain passwords.
     pub source: String,
     /// The Compose files that were read, starting with those of the command.
     pub files: Vec<PathBuf>,
@@ -102,6 +106,7 @@ pub struct LoadOptions<'a> {
 
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
+    // This selects no environment, and uses no variables of the cluster.
     Loader::open(Dialect::Stack, options, None)?.load(&Variables::new())
 }
 

@@ -159,6 +159,7 @@ fn merge_value(
     normalize(&mut later, key);
 
     match (key, earlier, later) {
+        // An empty list leaves an absent value absent.
         (_, Value::Null, Value::Array(later)) if later.is_empty() => {}
         (_, earlier @ Value::Null, later) => *earlier = later,
         (
@@ -180,6 +181,7 @@ fn merge_value(
                 merge_value(earlier, value, &name, &format!("{path}.{name}"), report);
             }
         }
+        // Lists are joined, except for these keys, whose later list replaces the earlier one.
         (_, Value::Array(list), Value::Array(later))
             if !["command", "entrypoint", "gpus"].contains(&key) =>
         {

@@ -2,6 +2,9 @@
 //!
 //! Invariant: a relative path in the merged files starts at the project's folder. `extends` and
 //! `include` therefore [`rebase`] what they take from another folder.
+//!
+//! A parameter `path` is a key path such as `["services", "web", "volumes"]`, and not a file's
+//! path. A *normalized* value has each key in the one syntax in which files are merged.
 
 use crate::build::is_url;
 use crate::volumes::is_windows_path;

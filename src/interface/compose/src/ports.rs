@@ -66,7 +66,8 @@ impl ServicePorts {
         }
     }
 
-    /// Returns the ports, ordered by published port as in Docker.
+    /// Returns the ports, ordered by published port as in Docker. Entries that differ only in their
+    /// address become one port.
     pub fn into_joined(mut self) -> Vec<Port> {
         self.all.sort_by_key(|port| port.published);
         join_addresses(self.all)

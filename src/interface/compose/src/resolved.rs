@@ -2,6 +2,9 @@
 //!
 //! The values pass through the same parsers as in the conversion, so the result shows what a deploy
 //! uses. This runs after a successful conversion, and keeps a value that it cannot parse.
+//!
+//! A parameter `path` is a key path such as `["services", "web", "ports"]`, and `&[]` is the top of
+//! the file. Errors are discarded here, so each `Field` has an empty location.
 
 mod long_syntax;
 mod masking;
@@ -36,6 +39,7 @@ pub fn project(mut merged: Value, profiles: &[String], context: &Context<'_>) ->
         for name in used_names(&project["services"], section) {
             let definition = match merged[section].get(&name) {
                 Some(definition) => definition.clone(),
+                // The network `default` needs no definition.
                 None if section == "networks" => Value::Null,
                 // The name is the source of a bind mount.
                 None => continue,

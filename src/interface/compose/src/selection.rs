@@ -22,7 +22,8 @@ pub struct Selection {
     pub current_dir: PathBuf,
     /// The Compose files, including that of the environment. There is at least one.
     pub compose_files: Vec<PathBuf>,
-    /// The files that replace the conventional file of variables, if the command has any.
+    /// The files that replace the conventional file of variables. With `None`, that file applies.
+    /// An empty list disables it.
     pub env_files: Option<Vec<PathBuf>>,
     /// The name of the environment.
     pub env_name: Option<String>,

@@ -169,6 +169,7 @@ fn service_labels(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<BTreeMap<String, String>, ComposeError> {
+    // Without `deploy`, an empty placeholder still gives the label that names the stack.
     let deploy = service
         .get("deploy")
         .unwrap_or(Field::new("", &Value::Null));
@@ -176,6 +177,7 @@ fn service_labels(
     let mut labels = labels_with_namespace(&deploy, context)?;
     check_routes(service, &labels)?;
 
+    // This keeps the image as written, because a deploy may add a digest to the spec's image.
     labels.insert(IMAGE_LABEL.to_owned(), image.to_owned());
     labels.extend(devices::labels(service, report)?);
     Ok(labels)

@@ -152,7 +152,8 @@ fn listed_mounts(
     Ok(mounts)
 }
 
-/// Returns the target of an entry of a service's `volumes`, or `None` if the entry is invalid.
+/// Returns the target of an entry of a service's `volumes`, or `None` if the entry is invalid. Its
+/// warnings are discarded, because the conversion reports them.
 pub fn target(entry: &Field<'_>) -> Option<String> {
     parse(entry, &mut LoadReport::default()).ok()?.target
 }
@@ -194,6 +195,7 @@ fn mount(
         ("volume", None) if context.dialect.has(Rule::MountsLikeCompose) => {}
         ("volume", None) => drop_anonymous_options(&mut mount, field, report),
         ("volume", Some(name)) => find_volume(name, volumes, field)?.apply_to(&mut mount),
+        // Swarm's cluster volumes. `group:NAME` names a group of them, and no top-level volume.
         ("cluster", Some(name)) => {
             if !name.starts_with("group:") {
                 mount.source = Some(find_volume(name, volumes, field)?.name.clone());

@@ -90,7 +90,8 @@ pub async fn perform(
     };
     let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
 
-    // The action is based on the current version of its object.
+    // The barrier waits until this node has every committed change, so that the action is based on
+    // the current version of its object.
     let barrier = Request::Barrier(BarrierKind::Write);
     dashboard.agent.request(barrier).await?;
 
@@ -128,6 +129,7 @@ async fn to_request(
             Request::RollbackService {
                 id: service,
                 version: Some(view.index),
+                // `None` selects the previous revision.
                 to: None,
             }
         }
@@ -162,6 +164,7 @@ async fn to_request(
             let availability: Availability = availability.parse()?;
             Request::UpdateNode {
                 id: node,
+                // The version is not checked, and each other `None` leaves its setting unchanged.
                 version: None,
                 availability: Some(availability),
                 labels: None,
@@ -238,6 +241,7 @@ fn update_request(view: &ServiceView, spec_json: String) -> Request {
         id: view.service.id,
         version: Some(view.index),
         spec_json,
+        // `None` keeps the service's registry credentials.
         auth: None,
     }
 }

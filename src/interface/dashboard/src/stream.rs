@@ -100,6 +100,7 @@ impl CoreChanges {
             return None;
         }
 
+        // Copy everything, unless the core can name the tasks that are the only changes.
         let Some(tasks) = last.and_then(|last| core.query().tasks_changed_since(last)) else {
             let snapshot = Snapshot::capture(core, SnapshotScope::STATUS);
             let runs = core.query().run_summaries();

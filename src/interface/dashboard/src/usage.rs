@@ -39,8 +39,10 @@ struct UsageChart {
     cpu: Vec<Option<u32>>,
     /// Bytes.
     memory: Vec<Option<u64>>,
+    /// The machine's capacity, in the same unit. Like `memory_total`, only a node's chart has it.
     cpu_total: Option<u64>,
     memory_total: Option<u64>,
+    /// True if the values come from the demo engine, which runs no real containers.
     simulated: bool,
     missing: Vec<MissingNode>,
 }

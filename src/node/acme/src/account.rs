@@ -192,7 +192,9 @@ impl AccountUpdate<'_> {
         // A search sends no binding, which the CA could refuse as used.
         let account = match find_by_key(self.client, key).await {
             Ok(account) => credentials(&account, key.clone()),
+            // A deactivated account's key is unusable, so `None` creates a new one.
             Err(error) if is_deactivated(&error) => return self.register(None).await,
+            // The CA has no account for the key, so the earlier attempt did not get that far.
             Err(error) if error.is_permanent() => return self.register(Some(key)).await,
             Err(error) => return Err(error),
         };

@@ -2,6 +2,9 @@
 //!
 //! A job sets up the account at the certificate authority (CA), orders a certificate, or fetches
 //! the time at which to renew one. A *report* passes a result to the cluster, which stores it.
+//!
+//! The *core* is the agent's state machine, which lists the jobs to run on the leader. The *issuer*
+//! is the task that starts them.
 
 use crate::account::AccountUpdate;
 use crate::client::CaClient;
@@ -114,6 +117,7 @@ impl JobRunner {
     async fn run_order(&self, job: &OrderJob) -> Option<AcmeReport> {
         let client = match self.client(&job.server).await {
             Ok(client) => client,
+            // `false`: the CA was not reached, so it has not rejected the account.
             Err(error) => return Some(order_failed(job, &error, false)),
         };
         let error = match self.get_certificate(&client, job).await {

@@ -59,7 +59,7 @@ pub struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Gets the certificate.
+    /// Gets the certificate. It is *unsealed*: the cluster has not encrypted its key yet.
     pub async fn run(&self) -> Result<UnsealedCertificate, Error> {
         let account = account::open(self.client, &self.job.account).await?;
         let (mut order, key) = self.open_order(&account).await?;
@@ -186,7 +186,8 @@ impl Attempt<'_> {
             return Ok(());
         };
 
-        // A failed validation ends the order, and a wildcard has no other challenge.
+        // These two errors occur before the CA validates anything. A failed validation ends the
+        // order, and a wildcard has no other challenge.
         let is_unstarted = matches!(dns_error, Error::Hook(_) | Error::NoChallenge(_));
         if !is_unstarted || self.job.host.is_wildcard() {
             return Err(dns_error);

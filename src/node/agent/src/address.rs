@@ -145,6 +145,7 @@ impl AdvertisedAddress {
     pub fn check(&mut self, dir: &DataDir, interfaces: &impl Interfaces) -> Option<SocketAddr> {
         let old = self.current.ip();
 
+        // `was_local` tells a lost address from that of a NAT, which the machine never has.
         if interfaces.has(self.preferred) {
             self.use_preferred(dir);
         } else if !self.was_local || interfaces.has(old) {

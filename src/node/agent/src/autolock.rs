@@ -3,6 +3,9 @@
 //!
 //! The file changes only when the record explicitly holds another key or turns autolock off. A node
 //! that cannot read the record keeps the file as it is.
+//!
+//! The *unlock key* encrypts the *key file*, which has the node's own keys. The *record* is the
+//! cluster's replicated autolock setting. A node is *locked* until it has the unlock key.
 
 use super::{AgentConfig, StartError};
 use anyhow::{Context, ensure};
@@ -177,7 +180,7 @@ async fn wait_for_client(
                 }
             },
             StandbyCommand::Stop => {
-                // There is no node id to return.
+                // The reply's type requires a node id. A stop has none, so 0 is a placeholder.
                 let _ = reply.send(Ok(NodeId::from_u128(0)));
                 return None;
             }
@@ -241,6 +244,7 @@ impl KeyFileUpdater {
         let result = match &self.setting {
             Autolock::On(Some(key)) => dir.set_unlock_key(Some(key.clone())),
             Autolock::Off => dir.set_unlock_key(None),
+            // The unlock key or the record is not known here, so the file stays as it is.
             Autolock::On(None) | Autolock::Unset => Ok(()),
         };
 

@@ -69,6 +69,7 @@ pub(super) async fn load_or_create_identity(
 
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
+        // `None`: only a join provides an address that another node has observed.
         let address = AdvertisedAddress::choose(dir, config, None, &Host)?;
         return Ok(Bootstrap {
             identity,
@@ -250,6 +251,7 @@ async fn join_cluster(
         identity: joined.identity,
         file: BootstrapFile {
             members: Some(joined.members),
+            // A placeholder: a joining node receives the cluster's settings by replication.
             network_settings: NetworkSettings::default(),
         },
         observed_ip: Some(joined.observed_ip),

@@ -98,6 +98,7 @@ async fn check_kernel_support(
     };
     let rules = RuleConfig {
         publish_on,
+        // The replica at which this node starts each round robin.
         round_robin_offset: last_byte.into(),
     };
     Ok(kernel::acquire(rules).await?)
@@ -141,7 +142,8 @@ impl DataPlaneSelection {
         }
     }
 
-    /// Starts the data plane.
+    /// Starts the data plane. `holder` has the listening sockets of the previous agent process, and
+    /// `tunnels` opens streams to other nodes.
     pub async fn start(
         self,
         publish_on: IpAddr,

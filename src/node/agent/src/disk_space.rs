@@ -131,7 +131,8 @@ async fn clean_up(
     }
 }
 
-/// Removes unused images. If `root` is still short of space then, also removes those of old revisions.
+/// Removes unused images. If `root` is still short of space then, also removes those of old
+/// revisions. Without a `root`, the disk has space, and only expired copies are removed.
 async fn remove_images(
     engine: &DockerEngine,
     agent: &AgentHandle,

@@ -9,6 +9,9 @@
 //!
 //! This file receives the events. `effects` executes their results, `notices` logs, `streams` hands
 //! incoming streams to their handlers, and `upkeep` has the periodic check of the node.
+//!
+//! The *core* is the agent's state machine, and performs no I/O. An *effect* is an action that it
+//! requests, and a *driver* carries that out. The *lease* makes one node the leader.
 
 mod effects;
 mod notices;
@@ -68,7 +71,8 @@ pub struct Drivers {
     pub engine: EngineHandle,
     pub issuer: IssuerTask,
     pub mesh: Arc<dyn DataPlane>,
-    /// `None` if this node does not take part in the cluster network.
+    /// The link to the process that routes the cluster network between containers. `None` if this
+    /// node does not take part in that network.
     pub router: Option<RouterHandle>,
     /// `None` if the engine has no networks.
     pub bridges: Option<Bridges>,
@@ -88,6 +92,7 @@ pub struct Inputs {
     pub network: mpsc::Receiver<NetworkEvent>,
     pub attachments: mpsc::Receiver<Attachments>,
     pub disk_space: mpsc::Receiver<Option<peer_model::nodes::disk::DiskSpace>>,
+    /// Reports of a member that was found at the address in `--join`.
     pub seed: mpsc::Receiver<Event>,
     pub machine_shutdown: mpsc::Receiver<()>,
     pub commands: mpsc::Receiver<Command>,

@@ -8,6 +8,9 @@
 //! The leader commits a shared incident, sends its message, and then commits the delivery. A
 //! message is therefore repeated, with the same id, only if the leader fails between the last two
 //! steps, or if a response is lost.
+//!
+//! A `Tracker` turns alerts into incidents, and remembers which messages were delivered. A
+//! *heartbeat* is a periodic message that shows the receiver that the cluster still works.
 
 mod local_incidents;
 
@@ -317,7 +320,8 @@ impl ReceiverTask {
 fn local_alerts_to_report(view: &AlertsView, incidents: &[Incident]) -> Vec<Alert> {
     let mut alerts = Vec::new();
     for Alert { key, message } in &view.local {
-        // Every node sees a lost quorum. One of them reports it, and that one resolves it.
+        // Every node sees a lost quorum. The *first* node, which has the lowest id among the full
+        // nodes that it reaches, reports it. The node that has reported it also resolves it.
         let is_own = incidents.iter().any(|incident| incident.alert.key == *key);
         if key.name != NO_QUORUM || view.is_first_node || is_own {
             let message = format!("{message} (as seen from {})", view.hostname);

@@ -222,6 +222,7 @@ impl StartOptions {
         // `docker swarm init` or `join` has set.
         let new_listen = self.listen.filter(|listen| *listen != saved.listen);
         let has_new_advertise = self.advertise.is_some() && settings.advertise != saved.advertise;
+        // The *overrides* are the addresses that those two commands have saved.
         crate::run::replace_overrides(
             &dir,
             saved.listen,

@@ -44,6 +44,7 @@ impl DataDirBaseline {
             return Ok(());
         };
 
+        // On *standby*, a node has no cluster, and waits for `docker swarm init` or `join`.
         let resumes_standby = self.had_settings && config.standby && config.join.is_none();
         if resumes_standby || DataDir::open(&config.data_dir)?.is_member() {
             return Ok(());

@@ -5,6 +5,9 @@
 //! cluster network, which depends on the choice of the data plane. The transport then needs the
 //! core's list of members. This file has the steps up to the transport, and `services` has the
 //! remaining ones.
+//!
+//! The *core* is the agent's state machine, and the *drivers* perform its I/O. The *data plane*
+//! forwards published ports, and the *router* routes the cluster network between containers.
 
 mod services;
 
@@ -336,8 +339,8 @@ fn prepare_first_boot(
     Ok(Some(first_boot))
 }
 
-/// Returns the value of [`Boot::machine_boot`]. A data directory can also be restored without a
-/// boot, so the value includes the identity of the state file, which a copy does not have.
+/// Returns a value that stays the same until the machine boots or the state file is replaced, as by
+/// a restore. It combines the kernel's boot id with the file's inode and creation time.
 pub(super) fn machine_boot(state_path: &Path) -> Option<String> {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let file = std::fs::metadata(state_path).ok()?;

@@ -196,6 +196,7 @@ fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<Child> {
         .arg0("peer")
         .arg("watchdog")
         .arg(std::path::absolute(engine)?)
+        // The watchdog outlives the agent, and does not need the token.
         .env_remove("PEER_TOKEN")
         .current_dir("/")
         .stdin(OwnedFd::from(socket))

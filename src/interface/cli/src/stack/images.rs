@@ -7,6 +7,9 @@
 //! exempt.
 //!
 //! A failed lookup changes no service that already has the image.
+//!
+//! To *pin* an image is to add its tag's current digest. A tag has *moved* if the registry now has
+//! another digest for it. The *plan* is the list of changes that the deploy prints.
 
 use super::DeployedServices;
 use crate::client::{ApiError, Client};
@@ -125,7 +128,8 @@ async fn pin(
         _ => {}
     }
 
-    // The remaining cases query the registry.
+    // The remaining cases query the registry. Unlike `old_with_same_name`, this compares the image
+    // that the service runs, and not its label.
     let old_with_same_tag = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
     if let Err(error) = pinner.registries.pin(spec, client).await {
         if let Some(old) = old_with_same_tag {

@@ -114,6 +114,7 @@ pub fn mask(differences: &[Difference]) -> Vec<MaskedDifference> {
     masked
 }
 
+/// Returns true if `path`, without its list indices such as `[0]`, is at or below a shown field.
 fn is_shown(path: &str) -> bool {
     let keys: Vec<&str> = path
         .split('.')
@@ -142,6 +143,7 @@ fn changed_variables(old: Option<&str>, new: Option<&str>) -> Vec<MaskedDifferen
     changed
 }
 
+/// Parses a JSON list of `NAME=VALUE` entries, and returns each whole entry under its name.
 fn entries_by_name(json: Option<&str>) -> BTreeMap<String, String> {
     let entries: Vec<String> = serde_json::from_str(json.unwrap_or("[]")).unwrap_or_default();
 

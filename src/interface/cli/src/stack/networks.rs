@@ -1,4 +1,7 @@
 //! Compares the networks of a stack with the cluster. An existing network cannot be changed.
+//!
+//! A network's `short_name` is its key in the Compose file. Its `create` is the request that would
+//! create it, which an external network lacks.
 
 use super::with_filter;
 use crate::client::Client;
@@ -24,6 +27,7 @@ pub async fn check_networks(
 
     for network in &stack.networks {
         if let Some(existing) = existing.get(&network.name)
+            // The engine itself provides such networks as `host` and `bridge`.
             && !is_predefined_network(&network.name)
         {
             check_existing_network(existing, network, console)?;

@@ -1,6 +1,9 @@
 //! Follows a release that the cluster carries out, and prints what happens.
 //!
 //! Only the release's state decides the result. The progress of its services is only displayed.
+//!
+//! A *release* is one numbered deploy or rollback of a stack. Its *manifest* has the specs from the
+//! Compose files. A `ServiceGroup` draws the progress of several services.
 
 mod failures;
 mod logs;
@@ -54,6 +57,7 @@ impl WatchOptions {
 
     /// Returns the options for the display of a service. The cluster enforces the timeout.
     fn for_services(self) -> WaitOptions {
+        // `None`: the display has no timeout of its own.
         let mut options = WaitOptions::new(self.is_quiet || self.is_detached, None);
         options.has_swarm_wording = !self.shows_details;
         options
@@ -360,6 +364,7 @@ impl<'a> ReleaseWatcher<'a> {
     /// Returns true for a rollback of the last change. It has no manifest of its own.
     fn is_undo(&self) -> bool {
         let summary = &self.status.summary;
+        // `files_of` is the release whose manifest applies. A rollback with `--to` has its own.
         summary.cause == ReleaseCause::Rollback && summary.files_of != Some(summary.number)
     }
 

@@ -25,6 +25,7 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
     }
 
     let cause = root_cause(&line);
+    // One character is reserved for the ellipsis, which a cause that fits does not need.
     let kept_chars = max_chars.saturating_sub(1);
     if cause.chars().count() <= kept_chars + 1 {
         return cause;

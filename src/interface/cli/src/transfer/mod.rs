@@ -66,6 +66,7 @@ impl ProgressLines {
                 return Ok(String::from_utf8_lossy(&line).into_owned());
             }
 
+            // A line that is too long is treated like the end of the response.
             match next_part(&mut self.response).await? {
                 Some(part) if self.buffer.len() <= MAX_LINE_BYTES => {
                     self.buffer.extend_from_slice(&part)

@@ -103,6 +103,7 @@ pub async fn transfer(
             TransferStage::Stopping => {
                 console.note_once(&format!("{volume}: stopping the tasks that use it"))
             }
+            // A report without bytes marks the start of a pass.
             TransferStage::Copying if bytes == 0 => *pass_start = Instant::now(),
             TransferStage::Copying => status.update(
                 &format!("{volume}: copying to {hostname}: {size} so far"),
@@ -124,6 +125,7 @@ pub async fn transfer(
             TransferStage::Replacing => {
                 console.note_once(&format!("{volume}: replacing the data on {hostname}"))
             }
+            // A volume is *bound* to the node that has its data.
             TransferStage::Done => {
                 console.note(&format!("{volume}: bound to {hostname}"));
                 return Ok(());

@@ -211,7 +211,8 @@ fn format_expiry(expires_at: &str, now: Timestamp) -> String {
 }
 
 async fn revoke(ids: &[String], client: &Client, console: &mut Console) -> Result<(), CliError> {
-    // A token must not be sent in a URL, because the agent may log it.
+    // Every token contains this marker. A token must not be sent in a URL, because the agent may
+    // log it.
     if ids.iter().any(|id| id.contains("PEERTKN")) {
         return Err(
             CliError::usage("expected the ID of a token, not the token itself")

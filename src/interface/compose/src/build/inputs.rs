@@ -1,4 +1,7 @@
 //! The inputs of one build, as the keys under `build` give them.
+//!
+//! The parameter `context` has the settings of the load, such as its folder and its variables. It
+//! is unrelated to a build's context, the files that the builder receives.
 
 use super::{BuildError, image_name, is_url};
 use crate::context::{Context, LoadReport};
@@ -115,6 +118,7 @@ pub fn parse_build(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Build, ComposeError> {
+    // This fails unless `build` is a mapping.
     field.map()?;
     keys::check(field, "services.*.build", context, report);
 
@@ -154,6 +158,7 @@ pub fn parse_build(
         no_cache: is_set("no_cache")?,
         no_cache_filter: texts("no_cache_filter")?,
         pull: is_set("pull")?,
+        // `extract_builds` fills this in, because it depends on all services.
         private_files: BTreeSet::new(),
     })
 }

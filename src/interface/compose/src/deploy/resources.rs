@@ -84,6 +84,7 @@ fn quota_as_nano_cpus(service: &Field<'_>) -> Result<Option<u64>, ComposeError> 
 
     let period = setting(Some(service), "cpu_period");
     let period = period.as_ref().map(Field::number).transpose()?;
+    // A period of 0 counts as missing.
     let period = period.and_then(omit_empty);
     Ok(Some(
         quota.saturating_mul(1_000_000_000) / period.unwrap_or(DEFAULT_CPU_PERIOD_MICROS),

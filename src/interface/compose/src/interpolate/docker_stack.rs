@@ -14,6 +14,7 @@ pub(super) fn expand_like_docker_stack(text: &str, variables: &Environment) -> O
     let mut rest = text;
     let mut is_last_variable_valid = true;
 
+    // The limit only bounds the memory. A longer value fails the load anyway.
     while out.len() <= MAX_SPEC_BYTES
         && let Some((before, after)) = rest.split_once('$')
     {

@@ -25,6 +25,7 @@ pub fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeEr
     let mut ports = Vec::new();
     for template in &templates {
         ports.extend(numbers.iter().map(|number| Port {
+            // `numbers` was parsed as a range of targets, so `target` has the published number.
             published: number.target,
             ..template.clone()
         }));
@@ -90,6 +91,7 @@ impl PublishFlag {
         // Split from the right, because an IPv6 address contains colons.
         let mut parts = text.rsplitn(3, ':');
         let target = parts.next().unwrap_or_default().trim_end_matches('/');
+        // A published port of 0 is the same as none: the cluster assigns one.
         let published = parts.next().filter(|port| port.parse() != Ok(0_u16));
         let address = parts.next().filter(|address| !address.is_empty());
 

@@ -15,6 +15,8 @@ use serde_json::{Value, json};
 /// Returns the long syntax of a value, or `None` if it has no other syntax or is invalid. The keys
 /// in `path` lead to the value, as in `["services", "web", "ports"]`.
 pub(super) fn long_syntax(field: &Field<'_>, path: &[&str]) -> Option<Value> {
+    // A mapping of the user's own keys, such as `labels`. In `environment` and `ssh`, a key without
+    // a value has a meaning of its own, so its null stays.
     if has_free_keys(path) {
         let keeps_null = matches!(path, [.., "environment" | "ssh"]);
         return match keeps_null {
@@ -77,7 +79,8 @@ pub(super) fn long_syntax(field: &Field<'_>, path: &[&str]) -> Option<Value> {
     }
 }
 
-/// Returns an entry of `depends_on` with its defaults.
+/// Returns an entry of `depends_on` with its defaults. An entry of `networks` or `models` has none
+/// to add, and gets `None`.
 fn dependency(options: &Field<'_>, path: &[&str]) -> Option<Value> {
     if !matches!(path, [_, _, "depends_on", _]) {
         return None;

@@ -64,6 +64,7 @@ fn mounted_files(
     for entry in service.optional_items(kind.plural())? {
         // The entry is either a mapping or only the source.
         let value = match entry.value {
+            // Docker matches these keys in any case, so `lenient_map` converts them to lower case.
             Value::Object(_) => entry.lenient_map()?,
             source => source.clone(),
         };
@@ -105,6 +106,7 @@ pub(super) fn apply_credential_spec(
     let registry = field.non_empty("registry")?;
 
     let mut reference = None;
+    // The three keys exclude each other.
     let (key, source) = match (config, file, registry) {
         (None, None, None) => return Ok(None),
         (None, Some(file), None) => ("File", file),

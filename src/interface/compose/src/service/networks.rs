@@ -29,6 +29,8 @@ pub fn attachments(
     let has_networks = service.get("networks").is_some();
 
     let connects_like_compose = context.dialect.has(Rule::ConnectsLikeCompose);
+    // The engine's own network (`host` or `bridge`), if `network_mode` selects one. It replaces all
+    // cluster networks.
     let of_engine = match mode {
         None => None,
         Some(mode) if connects_like_compose => Some(mode_in_project(&mode, has_networks, ports)?),
@@ -81,6 +83,7 @@ fn mode_in_stack(
         return Err(mode.error(refusal_of(&text)));
     }
 
+    // `record_skipped` only warns: the mode is ignored, as by `docker stack deploy`.
     if has_networks {
         report.record_skipped(mode.error(KeyError::HostModeWithNetworks));
         return Ok(None);

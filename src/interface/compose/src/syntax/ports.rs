@@ -145,6 +145,7 @@ impl std::str::FromStr for Ports {
 }
 
 fn parse_long_form(text: &str) -> Result<Port, PortError> {
+    // These are the defaults. The target is required, and is set at the end.
     let mut port = Port::ingress(0, 0, Protocol::Tcp);
     let mut options = Vec::new();
     let mut target = None;
@@ -182,6 +183,7 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
         if port.options != PortOptions::default() {
             return Err(PortError::OptionsInHostMode);
         }
+        // This fails if the engine, which binds a host-mode port, cannot enforce the restrictions.
         port.access.host_addresses()?;
     }
     if port.options.proxy_protocol.is_some() && port.protocol != Protocol::Tcp {
@@ -206,6 +208,7 @@ fn parse_short_form(text: &str) -> Result<Vec<Port>, PortError> {
     let protocol = parse_protocol(&protocol.to_ascii_lowercase())?;
 
     let pairs = match numbers.split(':').collect::<Vec<_>>().as_slice() {
+        // The published port 0 lets the cluster assign one.
         [target] | ["", target] => parse_range(target)?.map(|target| (0, target)).collect(),
         [published, target] => pair_ranges(parse_range(published)?, parse_range(target)?)?,
         _ => return Err(PortError::AddressNotSupported),

@@ -1,4 +1,8 @@
 //! Parser for the short and the long syntax of an entry of a service's `volumes`.
+//!
+//! `lenient_map` converts keys to lower case, because Docker matches them in any case.
+//! `report.apply_or_refuse` returns `None` for an invalid value, and the load then fails at its
+//! end.
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};

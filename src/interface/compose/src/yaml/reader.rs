@@ -17,7 +17,8 @@ const VALUE_BYTES: usize = 128;
 /// Maximum nesting of collections after the aliases are expanded.
 const MAX_DEPTH: usize = 128;
 
-/// Like [`super::parse`], without repairs.
+/// Parses up to `max_documents` documents. Unlike the parent module's `parse`, it does not repair
+/// text that the parser rejects.
 pub(super) fn parse_strictly(text: &str, max_documents: usize) -> Result<Vec<Document>, YamlError> {
     let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
     let mut reader = Reader {
@@ -149,6 +150,7 @@ impl<'a> Reader<'a> {
         };
 
         let tags = &self.tags[tags_before..];
+        // A tag with a longer path belongs to a value inside this one.
         let is_own_reset =
             |tag: &CustomTag| tag.name == "!reset" && tag.path.len() == self.path.len();
         let node = Node {
@@ -254,6 +256,8 @@ impl<'a> Reader<'a> {
             } else if own.contains_key(&key) {
                 return Err(YamlError::new(key_position, format!("duplicate key {key}")));
             } else if !entry.is_reset {
+                // A key with `!reset` is omitted. Its recorded tag removes the value of earlier
+                // files.
                 own.insert(key, entry.value);
             }
         }

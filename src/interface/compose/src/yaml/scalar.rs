@@ -8,6 +8,7 @@ use serde_json::{Number, Value};
 
 /// Returns the value of a scalar. It is a string unless the scalar is unquoted or has a type tag.
 pub(super) fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
+    // A lone `!` names no type, so it counts as no tag.
     let tag = tag.map(Tag::original).filter(|tag| tag != "!");
 
     match tag.as_deref() {

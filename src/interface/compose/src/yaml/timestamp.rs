@@ -1,4 +1,7 @@
 //! Timestamps as go-yaml v3 recognizes them, and as Go formats them.
+//!
+//! Docker reads Compose files with that library, so an unquoted date must become the same text
+//! here.
 
 /// Parses a timestamp and formats it as Go does: `2024-1-2` is `2024-01-02 00:00:00 +0000 UTC`.
 pub(super) fn timestamp(text: &str) -> Option<String> {

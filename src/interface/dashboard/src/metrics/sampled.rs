@@ -238,6 +238,7 @@ fn services(scrape: &mut Scrape, snapshot: &Snapshot) {
         snapshot
             .services
             .iter()
+            // A service with an owner is an internal job, which runs a hook or a command.
             .filter(|view| view.service.owner.is_none())
             .map(move |view| (labels(&[("service", &view.service.name)]), value(view)))
             .collect::<Vec<_>>()

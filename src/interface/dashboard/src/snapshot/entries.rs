@@ -274,6 +274,7 @@ fn rollout_progress(rollout: &Rollout) -> Value {
 fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
     let slot = match view.task.slot {
         Slot::Replica(n) => json!(n),
+        // The task of a global service has no replica number.
         Slot::Node(_) => Value::Null,
     };
     let status = view.status.as_ref();
@@ -297,7 +298,8 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
         "provisional": view.task.is_provisional,
     });
 
-    // An owned job has no entry from which the page could take its name.
+    // `run` is set for the tasks of scheduled jobs, hooks and commands. The last two have no
+    // service entry from which the page could take their name.
     if view.task.run.is_some() && !view.service_name.is_empty() {
         entry["job"] = json!(view.service_name);
     }

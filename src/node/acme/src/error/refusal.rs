@@ -102,6 +102,8 @@ impl Refusal {
         limited_domain(&self.text).map_or(LimitScope::Host, LimitScope::Domain)
     }
 
+    /// Returns true if the CA has checked the request against another key, as it can for a few
+    /// seconds after a change of the account's key.
     pub(super) fn is_wrong_signature(&self) -> bool {
         self.kind == "malformed" && self.text.contains(WRONG_SIGNATURE)
     }

@@ -1,4 +1,8 @@
 //! Executes the core's effects: passes each to its driver, or sends its reply to the client.
+//!
+//! The *core* is the agent's state machine, and an *effect* is an action that it requests. Among
+//! the drivers, `mesh` forwards published ports, and `router` routes the network between
+//! containers.
 
 use super::EventLoop;
 use crate::ExitReason;
@@ -67,6 +71,7 @@ impl EventLoop {
             }
             Effect::Reply { id, reply } => self.send_reply(id, reply),
             Effect::Ban(nodes) => self.drivers.net.ban(nodes),
+            // The roster is the transport's list of members.
             Effect::Roster(entries) => self.drivers.net.update_roster(entries),
             Effect::Notice(notice) => self.on_notice(notice),
             Effect::Stopped => self.exit_reason = Some(self.reason_for_stop()),
@@ -113,6 +118,7 @@ impl EventLoop {
     /// later rollout and task lines.
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
         let Ok(receipt) = reply else { return };
+        // A receipt has the id of any kind of object. Only the changes of services are logged.
         let Ok(service_id) = receipt.id.parse() else {
             return;
         };

@@ -71,6 +71,7 @@ impl Settings {
         Self {
             socket: flags.socket.clone().unwrap_or(self.socket),
             dashboard: flags.dashboard.unwrap_or(self.dashboard),
+            // Here and for `api`, a flag of `Some(None)` clears the saved value.
             dashboard_certificate: flags
                 .dashboard_certificate
                 .clone()

@@ -125,6 +125,7 @@ pub(crate) fn replace_overrides(
         overrides.advertise = None;
     }
     if let Some(listen) = new_listen {
+        // `take` drops the listen override. An advertised address with the old port follows.
         let old_port = overrides.listen.take().unwrap_or(old_listen).port();
         if let Some(advertise) = &mut overrides.advertise {
             follow_port(advertise, old_port, listen.port());

@@ -172,8 +172,8 @@ async fn wait_for_membership(
             // A node on standby has no keys to unlock.
             StandbyCommand::Unlock(_) => continue,
             StandbyCommand::Stop => {
-                // There is no node id to return. Here and below, sending the reply fails only if
-                // the client has disconnected.
+                // The reply's type requires a node id. A stop has none, so 0 is a placeholder. Here
+                // and below, sending the reply fails only if the client has disconnected.
                 let _ = reply.send(Ok(NodeId::from_u128(0)));
                 return Ok(None);
             }
@@ -200,6 +200,7 @@ async fn wait_for_membership(
             Err(error) => {
                 tracing::warn!("still on standby: {error:#}");
                 let reopened = DataDir::open(&config.data_dir)?;
+                // This file has the overrides that the failed init or join has saved.
                 reopened.remove_private(MEMBER)?;
                 dir = Some(reopened);
                 let _ = reply.send(Err(error));

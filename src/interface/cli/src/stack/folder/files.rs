@@ -26,6 +26,7 @@ const MIN_FILE_BYTES: u64 = 4096;
 pub fn resolve(path: &Path) -> PathBuf {
     match (path.canonicalize(), path.parent(), path.file_name()) {
         (Ok(resolved), ..) => resolved,
+        // The path cannot be resolved, so resolve its parent and keep the last name as it is.
         (Err(_), Some(parent), Some(name)) => resolve(parent).join(name),
         (Err(_), ..) => path.to_owned(),
     }

@@ -1,4 +1,7 @@
 //! The check that no build puts secrets or local data into an image.
+//!
+//! A build's *context* is the folder that the builder receives. *Local data* is what a service
+//! writes at run time, such as a database, as opposed to its sources.
 
 use super::build_context::BuildContext;
 use super::classify::{Kind, Local};
@@ -24,6 +27,7 @@ pub struct PrivatePaths {
 impl PrivatePaths {
     /// Records a mounted path.
     pub fn add(&mut self, path: &Path, local: Local, kind: &Kind) {
+        // `local` is what the path holds on this machine, and `kind` is what its mount becomes.
         let list = match (kind, local) {
             (_, Local::File) => &mut self.files,
             (Kind::Data, _) | (Kind::HostPath(_), Local::Ignored) => &mut self.data,

@@ -62,6 +62,7 @@ struct PathMount {
     service: usize,
     target: String,
     is_writable: bool,
+    /// True if the mount's source is an absolute path, as after the expansion of `${PWD}`.
     is_absolute: bool,
 }
 
@@ -116,6 +117,7 @@ pub fn replace_paths(
             .add(&path.real, path.local, &path.kind);
 
         match &path.kind {
+            // Content and data both need `paths`, because one mounted path can be inside another.
             Kind::Content => replacer.replace_content(path, &paths),
             Kind::Data => replacer.replace_data(path, &paths),
             Kind::HostPath(source) => {

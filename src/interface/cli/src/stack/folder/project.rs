@@ -1,4 +1,6 @@
 //! The folder of a project, and the names of its paths in a stack.
+//!
+//! An *environment*, such as `staging`, has its own `compose.staging.yaml` and `.env.staging`.
 
 use super::build_context::BuildContext;
 use super::files::resolve;

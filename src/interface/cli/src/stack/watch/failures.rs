@@ -1,4 +1,8 @@
 //! The errors of a release that has not succeeded.
+//!
+//! A *release* is one deploy or rollback of a stack. A *verdict* is the leader's finding that a
+//! service's change has failed. A *hook* is a job that must succeed before a service's tasks start.
+//! An *undo* is a release that rolls back the last change.
 
 use super::logs::print_failure_log;
 use super::{ReleaseWatcher, describe_change};
@@ -33,6 +37,7 @@ impl ReleaseWatcher<'_> {
                 error = error.with_message(message);
             }
 
+            // `hook_run` is set if the failure is that of a hook, whose output then explains it.
             if let (Some(_), Some(task)) = (failure.hook_run, &failure.task) {
                 let output = progress::hook_output(task, self.client).await;
                 let message = format!("{error}{output}");

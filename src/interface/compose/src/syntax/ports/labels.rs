@@ -43,7 +43,8 @@ impl Port {
                 let reason = Box::new(error);
                 return Err(PortError::InvalidLabel { key, reason });
             }
-            // The new label hides the options of the label for the target, so it repeats them.
+            // Without a label of its own, the port has used the label that is keyed by its target.
+            // The new label takes precedence over that one, so it repeats its options.
             None => PortLabel {
                 options: port_label(spec, self.published, self.target).options,
                 access: PortAccess::default(),

@@ -1,4 +1,8 @@
 //! The checks that refuse a deploy in which a replaced mount would hide or lose data.
+//!
+//! A deploy replaces the bind mounts of a project's folders. A mount of *sources* is left out,
+//! because the image has them. A *data* folder becomes a named volume, whose `PATH_LABEL` names
+//! that folder. A path's `uses` are its mounts.
 
 use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape, mounts_of};
 use crate::error::CliError;

@@ -1,4 +1,7 @@
 //! Replaces the mounts of one classified path. There is one method for each [`Kind`].
+//!
+//! *Content* is sent with the deploy and mounted read-only. *Data* becomes a named volume. A *host
+//! path* stays a bind mount on the node. `add_line` adds to the plan that the deploy prints.
 
 use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape};
 use crate::error::CliError;
@@ -64,6 +67,7 @@ impl Replacer<'_> {
         skipped.extend(ignored.iter().chain(&secrets).cloned());
 
         let files = list_content(&path.real, &skipped)?;
+        // Without files of its own, the folder is only mounted for the data folders inside it.
         if has_no_files(&files) {
             self.check_inner_data(path, all)?;
         }
@@ -79,6 +83,7 @@ impl Replacer<'_> {
         let name = stable_name(&format!("{}/{}", self.stack.name, path.relative));
         self.result.contents.push(Content {
             source,
+            // Content travels to the nodes as an image.
             image: format!("{IMAGE_PREFIX}{name}:latest"),
             files,
             deployed: self.deployed_versions(&path.relative),
