@@ -1,4 +1,8 @@
 //! The request for a message, for each type of receiver and each service.
+//!
+//! A *receiver* is a webhook for alerts. Its *type* selects the format of the body. Its *service*
+//! is the program behind its URL: a monitor such as Healthchecks takes the state from the URL
+//! instead. A message without alerts is a *heartbeat*.
 
 use crate::destination::{Destination, Service, has_firing};
 use crate::webhook::WebhookUrl;
@@ -99,6 +103,7 @@ fn chat_text(url: &WebhookUrl, title: &str, text: &str) -> String {
         "hooks.slack.com" => escape_html(text),
         // Mattermost and Google Chat show entities as they are written. A space of zero width
         // disables `<!channel>` and `<users/all>` instead.
+        // A `<` before a space starts no mention, so the second `replace` restores it.
         _ => text.replace('<', "<\u{200b}").replace("\u{200b} ", " "),
     };
     format!("*{title}*\n{}", code_block(&text))

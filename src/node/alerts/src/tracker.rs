@@ -67,7 +67,8 @@ impl Tracker {
         self.absent_since.clear();
     }
 
-    /// A node that is down reports nothing, which does not mean that its problems have ended.
+    /// Returns true if the alert is active, or if its subject is a node that is down. Such a node
+    /// reports nothing, which does not mean that its problems have ended.
     fn may_be_active(&self, key: &AlertKey) -> bool {
         let node_down = AlertKey {
             name: NODE_DOWN.to_owned(),

@@ -80,6 +80,7 @@ impl FakeBlockDevice {
 }
 
 impl DeviceState {
+    /// Counts one operation. Fails once the power is lost, or while a fault is set.
     fn step(&mut self) -> io::Result<()> {
         if let Some(remaining) = &mut self.power_loss_after {
             *remaining = remaining.checked_sub(1).ok_or(ErrorKind::BrokenPipe)?;
@@ -129,6 +130,7 @@ impl StorageBackend for FakeBlockDevice {
     }
 }
 
+/// Returns a device that holds an empty, initialized database.
 pub(super) fn formatted() -> FakeBlockDevice {
     let disk = FakeBlockDevice::default();
     initialize(&disk.open().unwrap(), &BTreeMap::new()).unwrap();
@@ -169,6 +171,7 @@ fn pair(n: u64) -> Writes {
     ]
 }
 
+/// Returns the number of the last `pair` on the device, and checks that both keys agree.
 fn stored(disk: &FakeBlockDevice) -> Option<u64> {
     let database = disk.open().expect("the file must open after a power loss");
     let contents =
@@ -195,6 +198,8 @@ fn completed_writes_survive_power_loss() {
         for run in 0..4 {
             let previous_number = number;
             disk.state().power_loss_after = Some(rng.random_range(0..40));
+            // `number` is the last submitted write, and `done` the last one reported as durable.
+            // The recovered state must lie between the two.
             let mut done = previous_number;
             if let Ok(database) = disk.open() {
                 drop(database);

@@ -1,4 +1,7 @@
 //! The writer thread, which commits the queued requests in groups and recovers from errors.
+//!
+//! A *job* is one request: a batch of writes. After a failed commit, every job fails until a
+//! *retry* arrives, which repeats the failed writes.
 
 use super::file::KV;
 use super::{DiskError, DiskEvent, Job, Opener, ReopenMode, panic_text};
@@ -91,6 +94,8 @@ impl Writer {
                 self.reopen_mode = ReopenMode::SameFile;
                 Ok(())
             }
+            // A full disk leaves the file intact. After any other failure, cached pages may not be
+            // on the disk, so the next commit first copies the data to a new file.
             Ok(Err(error)) if is_out_of_space(&error) => {
                 drop_quietly(database);
                 Err(CommitError::Database(error))

@@ -9,6 +9,9 @@
 //! The leader replaces the tasks of an unreachable engine, so load must not look like an outage.
 //! The timeouts grow with the duration of the last list, and they do not count time in which this
 //! process was waiting for a CPU.
+//!
+//! The *core* is the agent's state machine. `live-restore` is the engine's setting that keeps
+//! containers running while it restarts.
 
 use super::processes::ProcessWatcher;
 use super::runner::Shared;

@@ -122,6 +122,7 @@ impl DataDir {
     /// Checks that the identity in `path`, if there is one, can be loaded. It neither creates,
     /// locks nor changes the directory.
     pub fn verify(path: &Path) -> Result<(), DataDirError> {
+        // `DataDir` needs a `Lock`. This one only wraps the open directory, and locks nothing.
         let unlocked = match File::open(path) {
             Ok(file) => Lock(file),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

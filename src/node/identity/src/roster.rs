@@ -15,6 +15,8 @@
 //! An operator can also [vouch](Roster::vouch_for) for a node that a listed worker has endorsed.
 //!
 //! Invariant: a key that is known to be removed or replaced supports no credential.
+//!
+//! A *full node* is Swarm's manager, and a *worker* is any other member.
 
 use crate::{Credential, Identity};
 use peer_model::ids::{ClusterId, NodeId};

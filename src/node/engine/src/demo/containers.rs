@@ -1,4 +1,7 @@
 //! Simulated containers of the demo engine, and their lifecycle.
+//!
+//! A container's *owner* is the cluster and node that created it. Its *plan* describes how to
+//! create it. Each restart of a task is a new *attempt*, with its own container.
 
 mod addresses;
 mod process;
@@ -211,6 +214,7 @@ impl ContainerStore {
         };
 
         let mut listeners = store.bind_listeners(&process).await?;
+        // The first listener is on the container's own address.
         let own_addr = listeners
             .first()
             .and_then(|listener| listener.local_addr().ok());

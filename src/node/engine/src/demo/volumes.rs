@@ -1,4 +1,6 @@
 //! Volumes of the demo engine. The content of a volume is a tar archive in memory.
+//!
+//! A *copy* is a volume that was written from an archive, and that no task has used yet.
 
 use super::DemoEngine;
 use crate::refused;
@@ -131,6 +133,7 @@ impl DemoEngine {
         self.with_volumes(|volumes| {
             // A host directory is a volume like any other here.
             for mount in &plan.spec.container.mounts {
+                // A directory that is only read holds no data of the task, so it needs no volume.
                 let is_read_directory = mount.kind == MountKind::Bind && mount.read_only;
                 let Some(name) = &mount.volume_name().filter(|_| !is_read_directory) else {
                     continue;

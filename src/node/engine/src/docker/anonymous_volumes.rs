@@ -4,6 +4,9 @@
 //! A container can also have one under the engine's random name, from before its service kept
 //! them. Docker cannot rename a volume, so it is *adopted*: its lasting name stands for the random
 //! one on this node from then on.
+//!
+//! The *lasting name* is the same for the successive containers, and is the name that the cluster
+//! uses.
 
 use super::{CALL_TIMEOUT, DockerEngine, images, lock, status, to_op_error};
 use bollard::models::{ContainerSummaryStateEnum, MountPoint};

@@ -209,6 +209,7 @@ impl DockerEngine {
         agent_socket: &'a Path,
     ) -> Vec<&'a Path> {
         let mut sockets = vec![agent_socket];
+        // With `Engine`, the service's label requests the engine's real socket, so its mounts stay.
         if access != DockerSocket::Engine {
             sockets.push(&self.inner.socket);
             sockets.extend(DEFAULT_ENGINE_SOCKETS.map(Path::new));

@@ -7,6 +7,9 @@
 //! and the result is reported if it has changed. Nothing is reported while the engine is
 //! unreachable, so an agent that restarts does not withdraw its containers. A scan also removes the
 //! bridges that no container refers to.
+//!
+//! A *bridge* is the engine's network that implements a cluster network on this node. The *router*
+//! is the network namespace that connects the bridges to other nodes.
 
 mod inspection;
 mod requests;

@@ -51,6 +51,7 @@ pub fn request(
     spec: &str,
 ) -> Result<NetworkCreateRequest, OpError> {
     let spec = parse(network, spec)?;
+    // This is `None` if the bridge stays local to this node, without a link to the router.
     let overlay = network.overlay.as_ref();
 
     let mut ipam = spec.ipam.unwrap_or_default();

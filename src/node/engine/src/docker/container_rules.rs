@@ -155,6 +155,7 @@ impl DockerEngine {
         inspect: &ContainerInspectResponse,
     ) -> Result<(), OpError> {
         let settings = inspect.network_settings.as_ref();
+        // The sandbox key is the path of the container's network namespace.
         let key = settings.and_then(|settings| settings.sandbox_key.as_deref());
         let Some(key) = key.filter(|key| !key.is_empty()) else {
             return Ok(());
@@ -170,6 +171,8 @@ impl DockerEngine {
 
         installed.retain(|path, _| path.exists());
         let previous = installed.remove(&path);
+        // The container needs no rules, and this agent knows of none. The namespace may be another
+        // program's, so it is changed only if it has rules from an earlier run.
         let result = if previous.is_none() && rules == Rules::default() {
             remove_leftovers(&path).await
         } else {

@@ -90,6 +90,7 @@ impl DockerEngine {
                 continue;
             };
 
+            // The name is deterministic, so `release_content` finds the volume's helper again.
             let volume = volume_name(&plan.name, &mount.target);
             self.fill_volume(owner, &plan.name, &volume, content.image)
                 .await?;

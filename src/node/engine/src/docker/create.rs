@@ -98,6 +98,8 @@ pub(super) fn endpoint(plan: &ContainerPlan, network: &ResolvedNetwork) -> Endpo
     });
 
     let links = match network.overlay {
+        // These links make the engine's resolver forward the names to the cluster's DNS server,
+        // instead of answering with a local container that has such a hostname.
         Some(_) => super::dns::hiding_links(&plan.hidden_hostnames),
         None => Vec::new(),
     };

@@ -5,6 +5,9 @@
 //!
 //! A mounted path can also be a single file. Its archive is that of a directory with the one entry
 //! [`FILE_ENTRY`], so that no other code distinguishes the two.
+//!
+//! A *helper container* has an empty image and never runs. It only gives the engine's archive API
+//! access to its mount.
 
 mod replace;
 
@@ -128,6 +131,7 @@ impl DockerEngine {
         Ok(volumes.collect())
     }
 
+    /// Finds out what is at a host path, through a temporary helper container.
     async fn examine(&self, path: &str) -> Result<PathState, OpError> {
         let _guard = self.inner.path_probe.lock().await;
 

@@ -184,6 +184,7 @@ fn setting_values<'a>(key: &str, own: &'a [String], host: &'a str) -> Vec<&'a st
     values
 }
 
+/// Returns true if the network gives no access to the outside.
 fn is_internal(network: &ResolvedNetwork) -> bool {
     if let Some(overlay) = &network.overlay {
         return overlay.subnet.internal;

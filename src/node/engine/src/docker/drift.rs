@@ -8,6 +8,8 @@
 //! - A container that has lost a network or its address is reported as disconnected, and is
 //!   replaced. So is one whose [link](super::links) to its bridge is broken.
 //! - The secrets and the API socket of a removed container are deleted.
+//!
+//! Such a change is called *drift*.
 
 use super::links::LinkTracker;
 use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
@@ -195,7 +197,8 @@ fn label<'a>(summary: &'a ContainerSummary, key: &str) -> Option<&'a str> {
     summary.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-/// `expected` is empty if the engine assigns the address.
+/// Returns true if the endpoint has another address than `expected`, which is empty if the engine
+/// assigns the address.
 fn has_wrong_address(endpoint: &EndpointSettings, expected: &str) -> bool {
     // The address of a container that is exiting is empty.
     let actual = endpoint.ip_address.as_deref().unwrap_or_default();

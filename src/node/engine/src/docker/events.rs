@@ -3,6 +3,8 @@
 //! The engine emits `die` immediately, but responds to a stop request only after tearing down the
 //! container's network and volumes. Completing a stop on the event saves about a fifth of the time
 //! needed to replace a task.
+//!
+//! The *owner* is the cluster and node whose containers this agent manages.
 
 use super::observe::{LIST_TIMEOUT, owner_filter};
 use super::{DockerEngine, to_op_error};
@@ -69,6 +71,7 @@ impl DockerEngine {
         task::spawn(async move { engine.read_events(events, change_tx).await });
         let changes = stream::poll_fn(move |context| change_rx.poll_recv(context));
 
+        // An inspection that ends after its list has stopped waiting also counts as a change.
         let late_inspections = stream::unfold(self.clone(), |engine| async {
             engine.inner.cache.late_result.notified().await;
             Some((Ok(()), engine))

@@ -57,6 +57,7 @@ impl Drop for ProgressGuard<'_> {
     }
 }
 
+/// Returns the local tag for a pinned reference. Unlike `tag_of_copy`, it fails for a bare tag.
 fn local_tag(pinned: &str) -> Result<String, OpError> {
     ImageRef::parse(pinned)
         .local_tag()
@@ -138,6 +139,7 @@ impl DockerEngine {
             vec![
                 local_name(image),
                 local_tag(pinned)?,
+                // The bare digest, which is the id of an image that was built here.
                 image.version().to_owned(),
             ]
         };
@@ -240,6 +242,7 @@ impl DockerEngine {
             return Ok(());
         }
 
+        // With its tag, the alias selects only the original. Without it, it selects a copy.
         let copy = ImageRef::parse(&alias).without_tag().to_string();
         self.fetch_from_peers(image, &copy).await
     }

@@ -8,6 +8,8 @@
 //! The network daemon makes the node's ARP entries expire within seconds, but a container may never
 //! have answered. The devices inside the container therefore count too: a deleted veth device
 //! disappears there at once.
+//!
+//! A *link* is one address of a running container, with the veth device behind it.
 
 use super::drift::LABEL_NETWORKS;
 use super::routes;
@@ -199,9 +201,10 @@ impl LinkTracker {
                 continue;
             };
 
-            // A network that was connected by hand may be disconnected at any time.
             let links = links_of(summary);
             let on_cluster_networks = links.iter().filter(|link| link.is_on_cluster_network);
+            // Require one device for each cluster network, and at least one. A network that was
+            // connected by hand may be disconnected at any time.
             let required = on_cluster_networks.count().max(1);
 
             devices.insert(id.clone(), process.devices(required));

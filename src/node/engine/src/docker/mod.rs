@@ -9,6 +9,9 @@
 //!
 //! This file has the client and the `Engine` trait, which shows the module behind each operation.
 //! `op_create` and `op_stop` have the two long operations, and `observe` has the list.
+//!
+//! The *owner* is the cluster and node that a container belongs to. Its *ownership labels* record
+//! the owner, the task and the *attempt*, which numbers a task's successive containers.
 
 mod anonymous_volumes;
 mod api_socket;
@@ -292,6 +295,8 @@ impl DockerEngine {
         };
         let networks = container.network_names();
 
+        // `v` also removes the anonymous volumes. An adopted one passes to the next container, and
+        // must stay.
         let options = RemoveContainerOptionsBuilder::default()
             .force(true)
             .v(!self.has_adopted_volume(container.inspect.mounts.as_deref()))

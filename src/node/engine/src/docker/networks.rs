@@ -14,6 +14,8 @@
 //! because Swarm can create an overlay of the same name on any node at any time.
 //!
 //! This file has the types and the queries. `creation` and `removal` change the bridges.
+//!
+//! The *router* is a network namespace that a separate daemon configures.
 
 mod bridges;
 mod conflict;

@@ -4,6 +4,9 @@
 //! networks are connected once it exists. [`create`] builds the body of the request.
 //!
 //! *Content* is the files of a project that `peer deploy` has pushed. They are mounted as volumes.
+//!
+//! A *plan* describes the container to create. A *bridge* is the engine's network that implements a
+//! cluster network on this node.
 
 use super::attachments::NetworkRequest;
 use super::errors::{status, to_op_error};

@@ -31,6 +31,7 @@ impl DockerEngine {
             return Ok(());
         }
 
+        // `None` selects the engine's stop request, which sends the container's configured signal.
         let signal = signal
             .filter(|requested| !container.has_stop_signal(requested))
             .map(str::to_owned);

@@ -241,6 +241,7 @@ impl DockerEngine {
             });
         }
 
+        // The two `None`s are a root file system to import and bollard's own credentials.
         let mut progress = client
             .create_image(Some(pull_options(reference)), None, None)
             .boxed();

@@ -78,6 +78,7 @@ fn is_bridge_name(device: &str) -> bool {
         return false;
     };
 
+    // All bridge names have the same length, so any id serves to measure it.
     let length = bridge_name(ObjectId::from_u128(0)).len();
     device.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }

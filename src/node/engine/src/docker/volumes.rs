@@ -208,6 +208,7 @@ impl DockerEngine {
         Ok(None)
     }
 
+    /// Measures the file system that has the volume, or would have it.
     pub(crate) async fn volume_space(&self, name: &str) -> Option<DiskSpace> {
         if let Some(path) = directory_of(name) {
             let measuring = on_disk("measuring the host directory", move || {
@@ -234,6 +235,7 @@ impl DockerEngine {
             .into())
     }
 
+    /// Walks through a volume's files for at most `max_time`, to count and measure them.
     pub(crate) async fn survey_volume(
         &self,
         name: &str,
@@ -373,6 +375,7 @@ pub(super) fn has_process(container: &ContainerSummary) -> bool {
     matches!(container.state, Some(RUNNING | PAUSED | RESTARTING))
 }
 
+/// Describes a container that mounts a volume. Only a task of this node gets a `service`.
 pub(super) fn describe_user(
     owner: ContainerOwner,
     name: &str,

@@ -105,6 +105,7 @@ impl<'a> ArchiveReader<'a> {
 
     /// Skips to the next regular file other than the manifest. Returns `None` at the end.
     pub async fn next_file(&mut self) -> Result<Option<FileHeader>, ImageError> {
+        // Discard the unread rest of the current file.
         while self.next_part().await?.is_some() {}
         let file_padding = std::mem::take(&mut self.file_padding);
         self.read_exact(file_padding).await?;

@@ -154,6 +154,7 @@ impl Entries {
         Some(&self.data_of(binding)?.identity)
     }
 
+    /// Returns the record for `binding`. One from an earlier binding of that name does not count.
     fn data_of(&self, binding: &VolumeBinding) -> Option<&BoundData> {
         let data = self.bound.get(&binding.name)?;
         (data.since == binding.since).then_some(data)
@@ -172,6 +173,8 @@ impl Entries {
         }
 
         let Some(found) = found else {
+            // A binding is unused until the leader has seen a task run on it. Its volume may not
+            // have been created yet, which is no loss.
             let has_existed = self.knows(binding) || !binding.is_unused;
             return has_existed.then_some(DataLoss::Missing);
         };

@@ -216,7 +216,8 @@ impl Volumes {
         volumes
     }
 
-    /// Returns the names of the copies whose writing has begun, but was not completed.
+    /// Returns the names of the copies whose writing has begun, but was not completed. It reads
+    /// only the ledger, so a name may by now belong to another volume.
     pub async fn begun_copies(&self) -> Vec<String> {
         let ledger = self.ledger.lock().await;
         ledger.entries.incomplete.keys().cloned().collect()

@@ -1,4 +1,7 @@
 //! The calls of a transfer with a pre-copy. The module `pre_copy` explains its two passes.
+//!
+//! The first pass, the *pre-copy*, sends a volume's large files while its tasks still run. The
+//! second sends the rest after they have stopped. Both form one tar archive.
 
 use super::pre_copy::{PreCopy, PreCopyRole};
 use super::{Volumes, flush, on_disk, pre_copy};

@@ -193,6 +193,7 @@ pub fn lacks_intermediates(chain: &CertificateChain) -> bool {
     parse(only, 1).is_ok_and(|leaf| leaf.issuer().as_raw() != leaf.subject().as_raw())
 }
 
+/// Parses one certificate. `position` is its place in the chain, from 1, for the error.
 fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, SiteCertError> {
     match X509Certificate::from_der(der) {
         Ok((_, certificate)) => Ok(certificate),

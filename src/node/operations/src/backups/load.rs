@@ -113,6 +113,7 @@ impl Instance {
     pub async fn remove(self) {
         let request = Request::RemoveService {
             id: self.job,
+            // Remove the job whatever its creation time is.
             created: None,
         };
         if let Err(error) = self.context.agent.request(request).await {

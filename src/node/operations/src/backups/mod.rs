@@ -120,6 +120,7 @@ async fn remove_own_locks(context: &BackupContext) -> Result<(), RequestError> {
         .await?;
 
     for name in names {
+        // The empty argument is the volume, which only selects a repository if none is named.
         let repository = open_repository(&context.agent, Some(name), String::new()).await?;
         if let Ok(restic) = Restic::new(repository.access).await {
             try_unlock(&restic).await;

@@ -10,6 +10,9 @@
 //! - No archive is confirmed before the data of all targets is complete. A dump is confirmed at
 //!   once, so that it survives a failed copy of the task's other volumes.
 //! - A failure, a timeout or a cancellation skips neither the end of the holds nor the post-command.
+//!
+//! A *target* is what a backup stores: a volume, or the cluster's state. The *post-command* is the
+//! service's command that runs in its task after a backup.
 
 mod archives;
 mod dumps;

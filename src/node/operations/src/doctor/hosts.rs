@@ -9,6 +9,8 @@
 //!
 //! Each step has a time limit and a limit on concurrency, and hosts with the same problem share a
 //! finding. Neither the duration nor the size of the report grows with the number of hosts.
+//!
+//! The *DNS hook* is the operator's program that publishes the DNS records of ACME challenges.
 
 mod addresses;
 mod probe;

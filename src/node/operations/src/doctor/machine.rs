@@ -182,6 +182,7 @@ async fn check_engine(socket: &Path) -> Result<Vec<Finding>, Finding> {
     }
 
     // An engine in a virtual machine has a disk that cannot be measured.
+    // The argument `false` means that no earlier measurement has found disk pressure.
     if let Ok(Ok(space)) =
         tokio::time::timeout(ENGINE_TIMEOUT, DockerEngine::new(socket).disk_space()).await
         && space.is_under_pressure(false)
@@ -242,6 +243,7 @@ async fn check_data_disk(data_dir: &Path) -> Option<Finding> {
         total_bytes: bytes(stats.f_blocks),
     };
     let space = space.limited_by_inodes(stats.f_favail, stats.f_files);
+    // The argument `false` means that no earlier measurement has found disk pressure.
     if !space.is_under_pressure(false) {
         return None;
     }

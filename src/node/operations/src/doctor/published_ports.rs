@@ -97,6 +97,7 @@ fn is_proxied(view: &PortView) -> bool {
         return false;
     }
 
+    // Without a socket, the agent receives no connections.
     if !has_socket(view) {
         return false;
     }
@@ -167,6 +168,7 @@ fn check_port(firewall: &Firewall, port: Port, last: Option<u16>) -> Option<Find
 }
 
 fn check_host_mode_port(firewall: &Firewall, port: Port, mesh: &MeshView) -> Option<Finding> {
+    // The firewall denies the port. Only the kernel data plane enforces that for a host-mode port.
     let closed = check_port(firewall, port, None)?;
     if ForwardingPath::from(mesh.plane) == ForwardingPath::Kernel {
         return Some(closed);

@@ -6,6 +6,8 @@
 //! A worker is not trusted, so its archive is verified against the image's id, which is the digest
 //! of its config. The id comes from the cluster's record if the image was pushed to the cluster,
 //! and otherwise from a full node.
+//!
+//! A *full node* is Swarm's manager, and is trusted.
 
 mod read;
 mod sources;
@@ -169,6 +171,7 @@ impl Fetch<'_> {
             return Ok(false);
         }
 
+        // A user may have deleted the copy since. The reference without its tag selects the copy.
         let copy = ImageRef::parse(self.image).without_tag().to_string();
         Ok(self.engine.find_image(&copy).await?.is_some())
     }

@@ -195,10 +195,12 @@ async fn store_locally(
 
     let archive = archive
         .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
+    // `None` means that no id is expected: the archive itself determines it.
     let loaded = engine
         .load_image(name, None, archive.boxed(), MAX_UPLOAD_BYTES, base.as_ref())
         .await;
 
+    // The omitted layers may be the cause, so the client should upload the whole image.
     if loaded.is_err() && base.is_some() {
         progress.send_modify(|progress| progress.needs_all_layers = true);
     }

@@ -119,6 +119,7 @@ pub(super) async fn run_process(
 ) {
     let code = if matches!(process.image, Image::Bad | Image::Job) {
         tokio::select! {
+            // The exit code is 1 for the broken image, and 0 for the job.
             () = sleep(SHORT_LIFETIME) => i64::from(process.image == Image::Bad),
             () = wait_for_signal(&mut signals, SignalState::Term) => SIGKILL_EXIT_CODE,
         }

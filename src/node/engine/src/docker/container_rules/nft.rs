@@ -1,4 +1,8 @@
 //! The nftables scripts for a container's rules, and their installation in its network namespace.
+//!
+//! Table `peer-dns` *redirects* the container's DNS queries from the engine's resolver to the
+//! node's *router*, which is the cluster's DNS server. Table `peer-sources` drops the frames whose
+//! source address is not the container's.
 
 use super::{Redirect, Rules};
 use crate::docker::dns::EMBEDDED_RESOLVER;
@@ -16,6 +20,7 @@ const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
 /// Replaces the rules in the network namespace at `path`.
 pub(super) async fn install(path: &Path, rules: &Rules) -> io::Result<()> {
     let namespace = Namespace::open(path)?;
+    // This function leaves `route_localnet` on only with a redirect, so it reveals an earlier one.
     let was_redirected = routes_localnet(&namespace)?;
 
     // The setting comes first, because a redirect without it drops all queries.

@@ -29,6 +29,7 @@ impl DockerEngine {
         base: Option<&BaseImage>,
     ) -> Result<String, ImageError> {
         let known_layers = base.map_or(0, |base| base.known_layers);
+        // The containerd store needs a manifest that names the blobs of the omitted layers too.
         let containerd_base = match base {
             Some(base) if uses_containerd_store(&self.system_info().await?) => Some(base),
             _ => None,

@@ -59,6 +59,7 @@ pub(super) fn from_list_entry(
             }
         }
         ListState::RUNNING | ListState::STOPPING => ContainerState::Running { health },
+        // A list has no details of an exit. An inspection replaces these placeholders.
         _ => ContainerState::Exited {
             code: 0,
             error: String::new(),

@@ -1,4 +1,7 @@
 //! The search for mounts of deleted files in `/proc`, and their replacement inside a namespace.
+//!
+//! A container keeps the old file when the source of its bind mount is deleted and created again,
+//! as its API socket is when the agent restarts. Such a mount is *stale*.
 
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -185,6 +188,7 @@ fn locate<'a>(file: &Path, mounts: &'a [Mount]) -> Option<(&'a [u8], PathBuf)> {
     Some((&mount.device, mount.root.join(below_mount_point)))
 }
 
+/// Returns the mount points that a process sees. `process` is a pid or `self`.
 pub(super) fn mount_points(process: &str) -> io::Result<Vec<PathBuf>> {
     let mounts = read_mounts(File::open(format!("/proc/{process}/mountinfo"))?)?;
     Ok(mounts.into_iter().map(|mount| mount.mount_point).collect())

@@ -1,6 +1,8 @@
 //! Checks of whether the agent can use the files of volumes directly, as a pre-copy does.
 //!
 //! An *obstacle* is the reason why it cannot, as a text for the operator.
+//!
+//! A *pre-copy* sends a volume's large files to another node while its tasks still run.
 
 use super::{MOUNT_DIR, reader_name};
 use crate::docker::remount::mount_points;
@@ -54,6 +56,8 @@ impl DockerEngine {
             return Ok(false);
         };
 
+        // The reader is a container that mounts the volume and never runs. It shows the directory
+        // as the engine sees it.
         self.create_reader(name).await?;
         let options = ContainerArchiveInfoOptionsBuilder::default()
             .path(&format!("/{MOUNT_DIR}"))

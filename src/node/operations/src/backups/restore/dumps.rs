@@ -251,7 +251,8 @@ async fn forward(
     }
 }
 
-/// Returns how the dump of `part` is loaded, or the step that makes this possible.
+/// Returns how the dump of `part` is loaded, or an error with the operator's next step. `scope` has
+/// the service's restore command and the volumes in its dump, if there is such a service.
 fn load_plan(part: &Part, scope: Option<DumpScope>) -> Result<LoadPlan, OperationError> {
     let volume = part.source();
     let refusal = |reason: String| {

@@ -73,6 +73,7 @@ pub async fn plan(
     replace: bool,
 ) -> Result<Transfer, VolumeError> {
     let names: Vec<&str> = archives.iter().map(|(name, _)| *name).collect();
+    // The volumes that the cluster already assigns to a node. The others are new.
     let bound: Vec<&VolumeView> = names
         .iter()
         .filter_map(|name| cluster.volume(name))
@@ -129,6 +130,7 @@ fn destinations(cluster: &Snapshot, names: &[&str], bound: &[&VolumeView]) -> Ve
         return vec![view.binding.node];
     }
 
+    // The empty list means that no further tasks are planned for the nodes.
     let ranked = rank_nodes(cluster, bound, names, &[]).into_iter();
     let mut suitable: Vec<_> = ranked
         .filter_map(|candidate| candidate.endpoint.ok())

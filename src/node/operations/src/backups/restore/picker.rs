@@ -2,6 +2,10 @@
 //!
 //! A volume's *series* changes when its data is replaced, so snapshots of different series may
 //! have unrelated content.
+//!
+//! A *dump* is a snapshot of a command's output, such as `pg_dump`'s. A *live copy* has the files
+//! of a volume, read while its task ran. A volume is *lost* if its node is unavailable or lacks the
+//! data, and its *companions* are the other volumes of its tasks.
 
 use super::{companions, is_dump, is_lost};
 use crate::{OperationError, Snapshot};
@@ -22,7 +26,7 @@ pub struct SnapshotPicker<'a> {
     pub stored: &'a [StoredSnapshot],
     /// The id of this cluster. Others may share the repository, and the names of its volumes.
     pub cluster: String,
-    /// The scope of each volume whose service has a dump.
+    /// For each volume whose service has a dump: which volumes that dump covers.
     pub scopes: BTreeMap<String, DumpScope>,
     /// The current time of this node.
     pub now: WallTime,

@@ -1,4 +1,7 @@
 //! The HTTP server behind a container stream. It forwards permitted requests to the local engine.
+//!
+//! A *container stream* is a connection on which another node sends Docker API requests for the
+//! containers of this node's tasks, as for `docker exec`.
 
 use super::EngineConnection;
 use crate::OperationError;

@@ -163,6 +163,7 @@ pub(super) fn incomplete_probes(reports: &Reports, network: &NetworkCheck) -> Ve
         .map(|(id, _)| id.to_string())
         .collect();
 
+    // No node's error explains the untested paths, so the finding names no node.
     if network.untested_pairs > 0 && network.nodes.iter().all(|node| node.error.is_none()) {
         return vec![Finding::warning(
             Check::Ports,
