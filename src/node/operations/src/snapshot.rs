@@ -1,4 +1,7 @@
 //! A copy of the core's objects. It is taken in a single query, so it is consistent.
+//!
+//! The *core* is the agent's state machine. A volume's *binding* names the node with its data. A
+//! *condition* is a problem that the cluster reports to operators.
 
 mod selection;
 
@@ -114,6 +117,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Iterates over the services without the jobs of their hooks and commands.
     pub fn listed_services(&self) -> impl Iterator<Item = &ServiceView> {
+        // Only the internal job of a pre-start hook or of a one-off command has an `owner`.
         let services = self.services.iter();
         services.filter(|view| view.service.owner.is_none())
     }

@@ -33,6 +33,7 @@ pub const fn node_id(n: u8) -> NodeId {
     NodeId::from_u128((n as u128) << 120)
 }
 
+/// Returns a live full node. Node 1 is the local node and the leader.
 pub fn node(n: u8, hostname: &str) -> NodeView {
     let id = node_id(n);
     let description = NodeDescription {
@@ -244,6 +245,7 @@ pub fn rollout(view: &ServiceView, state: RolloutState) -> Rollout {
     }
 }
 
+/// Returns the revisions 1 and 2. The second is current, and has replaced the first.
 pub fn revisions(view: &ServiceView) -> Vec<RevisionView> {
     let revision = |number: u16, image: &str| RevisionView {
         revision: Revision {

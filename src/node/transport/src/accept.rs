@@ -118,6 +118,8 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
     };
 
     match hello {
+        // The client was refused earlier, because an older agent runs as the same node. It only
+        // reports that it is still running.
         Hello::Duplicate => {
             state.duplicates().record(node, from);
             close(&conn, close_reason::DUPLICATE_NODE);

@@ -148,7 +148,8 @@ impl Peer {
             .cloned()
     }
 
-    /// Returns true if a link is registered that is not retired.
+    /// Returns true if a link is registered that is not retired. Unlike for `preferred_link`, its
+    /// connection may already have closed.
     pub fn is_up(&self) -> bool {
         self.links.iter().any(|link| !link.is_retired())
     }
@@ -205,6 +206,7 @@ impl Peer {
 
     /// Returns true if `link` is an idle duplicate, or if it is unused and the peer is not kept.
     fn is_unneeded(&self, link: &Link, is_kept: bool, timing: &Timing) -> bool {
+        // The link with the lowest rank is preferred.
         let is_duplicate = self
             .preferred_link()
             .is_some_and(|preferred| preferred.rank() < link.rank());

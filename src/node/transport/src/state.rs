@@ -180,6 +180,7 @@ impl NetState {
         let node = credential.node();
         let mut peer_table = self.peer_table();
 
+        // Only a link that this node opened is the result of its own dial.
         if opened_by == self.local_id
             && let Some(peer) = peer_table.peers.get_mut(&node)
         {

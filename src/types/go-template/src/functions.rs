@@ -1,4 +1,7 @@
 //! Built-in template functions: those of Go, and those that Docker adds for `--format`.
+//!
+//! A string value can stand for bytes that are not UTF-8. `unescape_bytes` returns its original
+//! bytes, and `escape_bytes` converts them back.
 
 mod printf;
 

@@ -1,4 +1,7 @@
 //! Template parser. It builds the syntax tree from the lexer's segments and tokens.
+//!
+//! An *action* is the text inside `{{...}}`. A *pipeline* is a list of *calls* that `|` separates,
+//! and a call is a list of *terms*. The parameter `action` is only for error messages.
 
 use super::lexer::{self, Segment, Token};
 use super::{

@@ -257,6 +257,7 @@ impl Renderer<'_> {
                 self.charge_steps(copy_cost(&value))?;
                 Ok(value)
             }
+            // The parser accepts arguments after a field only for the method `.Label`.
             Term::Field(names) if !args.is_empty() => label(names, &args, dot),
             Term::Variable(name, names) if !args.is_empty() => {
                 let owner = self.term(&Term::Variable(name.clone(), Vec::new()), dot)?;
@@ -294,6 +295,7 @@ impl Renderer<'_> {
                 self.reject_missing_field(names, dot)?;
                 follow_path(dot, names)
             }
+            // The variable without a name is `$`, the root.
             Term::Variable(name, names) if name.is_empty() => {
                 self.reject_missing_field(names, self.data.root)?;
                 follow_path(self.data.root, names)

@@ -168,6 +168,7 @@ impl Task {
         };
 
         // A node can receive the promotion before the record that clears the flag.
+        // The release covers the revisions from `canary.id`, which started it, to `rollout.to`.
         if canary.phase == CanaryPhase::Promoted {
             return !(canary.id..=rollout.to).contains(&self.revision);
         }

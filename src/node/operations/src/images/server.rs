@@ -223,7 +223,8 @@ async fn accept_push(
     }
     respond(server, Response::Stored).await?;
 
-    // No record protects the copy until the push ends and closes the stream.
+    // The cluster has no record of the image yet, so nothing else protects the copy from removal.
+    // Keep it until the push ends and closes the stream.
     let push_ended = timeout(transfer_timeout(size), server.stream.writer_mut().stopped());
     let _ = engine.keep_image_during(image, push_ended).await;
     Ok(())

@@ -1,4 +1,7 @@
 //! Reads task logs from the local engine, one container (attempt) after another.
+//!
+//! Each restart of a task has its own container, an *attempt*. `owner` is the cluster and the node
+//! whose containers this agent manages.
 
 use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge, now_ns};
 use peer_engine::{AnyEngine, Engine};

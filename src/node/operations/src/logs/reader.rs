@@ -48,6 +48,7 @@ pub async fn read_service(
 
     let target = LogTarget::Service(view.service.public_id());
     let reader = LogReader::new(target, request, agent, source);
+    // The items need no encoding. The token is never cancelled: dropping the stream ends the read.
     Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
 }
 
@@ -205,7 +206,7 @@ impl LogReader {
             return None;
         }
 
-        // `tail` applies only to lines from before the request, so new tasks have none.
+        // `tail` limits only the lines from before the request, so new tasks are read without it.
         Some(self.open_streams(&snapshot, None))
     }
 

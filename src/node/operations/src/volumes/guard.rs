@@ -9,6 +9,9 @@
 //! volume's tasks.
 //!
 //! The regular check also removes what interrupted transfers have left behind.
+//!
+//! A *transfer* is a move or an import of a volume. Its *hold* keeps the volume's tasks stopped. A
+//! *staged* copy has a temporary name until it is complete and replaces the volume.
 
 mod engine;
 
@@ -107,7 +110,8 @@ impl VolumeService {
                 continue;
             };
 
-            // Removing the volumes of a removed stack is ordinary cleanup.
+            // A loss is only a warning if no service uses the volume, because removing the volumes
+            // of a removed stack is ordinary cleanup.
             let mut problem = loss.to_problem(name, &host);
             if view.services.is_empty() {
                 problem.severity = Severity::Warning;

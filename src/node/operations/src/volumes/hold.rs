@@ -6,6 +6,9 @@
 //!
 //! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
 //! leader ends it otherwise.
+//!
+//! A *transfer* is a move, an import or an export of volumes. The *coordinator* is the node that
+//! runs it.
 
 use super::VolumeError;
 use super::locks::NameGuard;

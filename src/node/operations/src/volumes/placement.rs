@@ -177,6 +177,7 @@ pub fn scheduler_nodes(snapshot: &Snapshot) -> BTreeMap<NodeId, NodeInfo> {
             description,
             spec: node.spec.clone(),
             liveness: node.liveness,
+            // The scheduler expects no role in a cluster without workers.
             role: has_workers.then_some(node.role),
             has_disk_pressure: node.disk_pressure.is_some(),
         };
@@ -208,6 +209,7 @@ impl Endpoint {
             .ok_or_else(|| VolumeError::NotBound(volume.to_owned()))?;
 
         let volume = volume.to_owned();
+        // This placeholder means that an operator must still select the node with the data.
         if view.binding.node == UNSELECTED_NODE {
             return Err(VolumeError::Unselected(volume));
         }

@@ -2,6 +2,9 @@
 //!
 //! restic retries a failed request to its storage for a long time. The messages show earlier that
 //! it cannot succeed.
+//!
+//! The *source script* is the command that feeds restic the data of a backup. `patience` is how
+//! long a request may keep failing before the command is ended.
 
 use super::{SOURCE_STARTED, wait_for_stall};
 use crate::retries::Retries;

@@ -106,6 +106,7 @@ impl NetState {
         peer.retry_at = Some(Instant::now() + retry_delay);
         let dropped = peer.queue.clear();
 
+        // Only a new kind of failure is worth a warning and a `Rejected` event.
         if peer.failure.as_ref() == Some(&failure) {
             tracing::debug!(%node, %addr, dropped, "still failing to connect: {failure}");
             return;

@@ -1,4 +1,6 @@
 //! Services: `/services`.
+//!
+//! The fields that start with `peer_` are peer's additions to Docker's API.
 
 pub mod history;
 pub mod progress;

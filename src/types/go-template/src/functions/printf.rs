@@ -117,6 +117,7 @@ impl Directive {
 fn quote(text: &str) -> String {
     let mut inner = String::new();
 
+    // `unescape_bytes` restores the bytes that a string stands for, which need not be UTF-8.
     for chunk in unescape_bytes(text).utf8_chunks() {
         let quoted = format!("{:?}", chunk.valid());
         inner.push_str(&quoted[1..quoted.len() - 1]);

@@ -1,4 +1,4 @@
-//! The URL and the credentials of a repository.
+//! The URL and the credentials of a restic repository, which stores backups.
 
 use crate::limits::MAX_REPOSITORY_ACCESS_BYTES;
 use crate::masking::{Masker, mask_url_password, url_password};

@@ -1,4 +1,6 @@
 //! Certificates, and the times at which they need attention.
+//!
+//! A *sealed* value is encrypted with a key that is derived from the cluster key.
 
 use super::SecretText;
 use super::error::{TlsError, check_length, check_pem, check_word};
@@ -116,7 +118,8 @@ pub struct Certificate {
     pub chain: CertificateChain,
     /// The private key as PEM, sealed with [`CertificateId::seal_context`].
     pub key: Sealed,
-    /// The value of [`super::KeyGenerations::site`] when the key was created or added.
+    /// The cluster's generation of certificate keys (`KeyGenerations::site`) when this key was
+    /// created or added.
     pub key_generation: u64,
     /// When the leader stored the certificate.
     pub stored: WallTime,

@@ -148,6 +148,7 @@ impl<'a> ImageRef<'a> {
             ..self
         };
         let name = tagged.familiar().with_default_tag().to_string();
+        // The cluster id is a constant, so that the digest depends only on the name.
         let hash = crate::ids::hash_name(crate::ids::ClusterId::from_u128(0), &name);
 
         format!("{name}@sha256:{hash:064x}")

@@ -181,6 +181,7 @@ impl Run {
     /// Returns true if the owner's tasks must leave their volumes to this run, once it is active.
     /// They do not return between two steps of a hook.
     pub fn takes_volumes(&self) -> bool {
+        // A later step has the volumes even before it starts, because the previous step had them.
         self.started.is_some() || matches!(self.cause, RunCause::PreStart { step: 2.., .. })
     }
 

@@ -5,6 +5,9 @@
 //!
 //! Every rollback is a write of the [`Service`]. An *automatic rollback* is one that the leader
 //! commits after an update has failed. It also stores a [`Rejection`].
+//!
+//! A *pre-start hook* must succeed before the tasks of a new revision start. A port is *private* if
+//! it has the option `listen` or `allow`, which restrict the local addresses and the clients.
 
 pub mod progress;
 pub mod rebalance;

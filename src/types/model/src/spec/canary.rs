@@ -102,6 +102,7 @@ pub(super) fn parse_policy(
 
 /// Returns true if the analysis measures the errors and the latency of the requests on `port`.
 fn is_analyzed_http_port(spec: &ServiceSpec, port: &PublishedPort) -> bool {
+    // A *preview* port reaches only the new revision, so its traffic allows no comparison.
     let options = spec.port_options(port);
 
     port.mode == PublishMode::Ingress && options.is_http() && !options.preview

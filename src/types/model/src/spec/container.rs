@@ -2,6 +2,8 @@
 //!
 //! To *reject the tasks* is to accept the spec with a warning, as Swarm does, although none of its
 //! tasks can run. See [`Findings`].
+//!
+//! An `Err` refuses the whole spec. `invalid_in_swarm` adds Swarm's text for the same error.
 
 mod healthcheck;
 mod mounts;
@@ -124,7 +126,7 @@ fn env(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<String>, S
         check_template(&item, text, "env")?;
 
         if text.is_empty() || text.starts_with('=') {
-            // The reason becomes part of a task's status, which is not sealed, so it omits the
+            // The reason becomes part of a task's status, which is not encrypted, so it omits the
             // value.
             findings.reject_tasks(item.error("the variable has no name: expected KEY=VALUE"));
         } else if text.contains('\0') {

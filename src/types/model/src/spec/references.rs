@@ -1,7 +1,8 @@
 //! Parser for a task's references to secrets, configs and networks.
 //!
 //! A fault that does not prevent storing the spec is not returned as an error. It is added to the
-//! [`Findings`], and becomes a warning.
+//! `Findings`, and becomes a warning. With `reject_tasks`, it also prevents every task from
+//! running. `in_swarm` and `invalid_in_swarm` add Swarm's text to an error.
 
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};

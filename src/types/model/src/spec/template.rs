@@ -128,7 +128,8 @@ fn spec_context(root: &Value) -> RenderContext<'_> {
     }
 }
 
-/// Adds up the steps that [`expand`] takes for the fields of one task.
+/// Adds up the steps that `expand` takes for the fields of one task. A *step* is the unit in which
+/// the evaluator counts its work, so that a spec's templates can be limited.
 pub(super) struct StepCounter {
     /// Sample data with the service's real labels, over which a template can loop.
     root: Value,

@@ -74,6 +74,7 @@ impl ServiceSpec {
         let has_several_replicas = matches!(self.mode, Mode::Replicated(2..));
         let always_restarts =
             restart.condition == RestartCondition::Any && restart.max_attempts == 0;
+        // An *at-most-once* task must never run at the same time as its replacement.
         let is_at_most_once = container.stop_after_disconnect.is_some();
         if !has_several_replicas || !always_restarts || is_at_most_once {
             return false;

@@ -134,6 +134,7 @@ impl TaskStatus {
 
     /// Returns true if the container is running, and its health check has not passed yet.
     pub fn awaits_health(&self) -> bool {
+        // A starting task without a health check has its ports probed, and thus has `open_ports`.
         let is_started = self.phase == TaskPhase::Starting && self.container_id.is_some();
         is_started && self.open_ports.is_none()
     }

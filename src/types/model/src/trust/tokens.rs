@@ -52,6 +52,8 @@ impl JoinToken {
 
     /// Returns whether the token can admit another node.
     pub fn state(&self, generations: TokenGenerations, now: WallTime) -> TokenState {
+        // `is_injected` is true only when a test enables that bug on purpose, to check that it is
+        // found.
         let is_rotated = self.generation != generations.of(self.role)
             && !is_injected(Bug::RotationKeepsIssuedTokens);
 

@@ -101,6 +101,8 @@ pub fn anonymous_volume(service: &str, path: &str) -> String {
     let parts = clean_parts(path);
 
     let mut readable = parts.join("-").replace(|c| !is_plain(c), "-");
+    // A hash keeps paths such as `/a/b` and `/a-b` apart. Its cluster id is a constant, so that the
+    // name is the same in every cluster.
     let is_ambiguous = !parts.iter().all(|part| part.chars().all(is_plain));
     if is_ambiguous || readable.len() > MAX_PATH_BYTES {
         let hash = ObjectId::from_unique_name(ClusterId::from_u128(0), &clean_path(path));

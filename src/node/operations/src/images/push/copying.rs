@@ -32,8 +32,10 @@ pub(super) struct Copying<'a> {
     pub engine: &'a DockerEngine,
     /// The name, with the image's id as its digest.
     pub reference: &'a str,
+    /// The id under which this node's engine has the image.
     pub engine_id: &'a str,
     pub size: u64,
+    /// The client's upload, which can replace an export from the engine.
     pub upload: &'a KeptUpload,
     pub progress: &'a watch::Sender<PushProgress>,
     /// The compressed bytes that were sent to all nodes together.
@@ -49,7 +51,8 @@ impl Copying<'_> {
             .query(|core| available_peers(core.query(), destination_rank))
             .await?;
 
-        // Content can include keys, so a worker gets it only for a task of its own.
+        // A *content* image has a project's files. They can include keys, so a worker gets such an
+        // image only for a task of its own.
         if is_content_image(self.reference) {
             peers.retain(|peer| peer.is_full);
         }

@@ -101,6 +101,8 @@ impl Session<'_> {
     ) -> Result<(), VolumeError> {
         let deadline = Instant::now() + max_wait;
         loop {
+            // `view.index` is the version of the volume's record. A later one means that this hold
+            // has ended.
             match self.binding(name).await? {
                 Some(view) if view.index == version && view.tasks.is_empty() => return Ok(()),
                 Some(view) if view.index > version => {

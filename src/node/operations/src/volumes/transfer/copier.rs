@@ -313,7 +313,8 @@ enum DataRoute<'a> {
     Direct(&'a Endpoint),
     /// The coordinator reads it from the given node and passes it on.
     Relayed(&'a Endpoint),
-    /// The coordinator passes the client's archive on.
+    /// The coordinator passes the client's archive on. With `None`, the caller has supplied too few
+    /// archives, and nothing is sent.
     Upload(Option<&'a mut Upload>),
 }
 

@@ -1,4 +1,8 @@
 //! The checks of an import: of its destination, and of the start of its archive.
+//!
+//! An *import* writes a client's archive into a volume. A volume is *bound* if a record names the
+//! node with its data. A *staged* copy has a temporary name until it is complete and replaces the
+//! volume.
 
 use super::queries::find;
 use super::{PlannedCopy, PreCopyPlan, Source, Transfer, upload_stalled};
@@ -39,6 +43,7 @@ impl Transfer {
             });
         }
 
+        // `UNSELECTED_NODE` is no real node: an operator has yet to select the one with the data.
         let volume_node = bound_to.filter(|node| *node != UNSELECTED_NODE);
         let node = node.or(volume_node).unwrap_or(snapshot.cluster.node);
 
@@ -87,6 +92,7 @@ impl Transfer {
                 check_replaceable(volume, &destination.host, replace)?;
             }
 
+            // `false` below means that the data is an upload, and is not read from another node.
             new_copies.push(NewCopy {
                 name,
                 bytes,

@@ -2,6 +2,9 @@
 //!
 //! A volume is *declared* if the spec has its name or host path. The others are anonymous, and
 //! are known only once a task has a container. A volume is *dumped* if the dump has its data.
+//!
+//! A *dump* is the output of a command in the task's container. A backup stores it in place of the
+//! files of the dumped volumes.
 
 use super::{DUMP_VOLUME_LABEL, LABEL_PREFIX};
 use crate::ids::PublicId;
@@ -29,6 +32,7 @@ impl ServiceSpec {
 
         let mut declared = BTreeMap::new();
         for mount in &self.task.container.mounts {
+            // The argument `self` is the spec that the service should run now, which is this one.
             let claim = self.claim_of(mount, self, service, slot);
             if let Some(claim) = claim.filter(|claim| claims.contains(claim)) {
                 declared.entry(claim.name).or_insert(mount);

@@ -1,4 +1,8 @@
 //! The conversion of a client's JSON to the canonical form, field by field along the schema.
+//!
+//! The *canonical form* is the JSON that Swarm returns for a submitted spec. The *schema* starts at
+//! `SERVICE_SPEC`. It gives each field a `Kind`, its type, and a `Presence`, which determines when
+//! the output has the field. A *keyword* is a string with a fixed list of choices.
 
 use super::input::Input;
 use super::{CanonicalSpec, apply_related_defaults, is_empty};

@@ -124,6 +124,7 @@ impl PortAccess {
             return Self::default();
         }
 
+        // With 0 as the published port, `label_key` returns the key of the label for the target.
         let by_number = Self::from_label(labels.get(&PortOptions::label_key(published, target)));
         let by_target = Self::from_label(labels.get(&PortOptions::label_key(0, target)));
         by_number.or(by_target)

@@ -3,6 +3,9 @@
 //! A task *claims* the data that it mounts from its node. A claimed volume is *bound* once a record
 //! names the node with its data. An *owned job* runs a pre-start hook or a one-off command for a
 //! service, which is its *owner*.
+//!
+//! That record is the volume's *binding*. With service labels, an operator can declare that a
+//! service *shares* its volumes with other writers, or is *stateless*: its data does not matter.
 
 use super::UNBOUND_LABEL;
 use super::storage::Storage;
@@ -237,6 +240,7 @@ impl ServiceSpec {
 
     /// Returns true if the first replica claims a volume that has a binding.
     pub fn follows_binding(&self, bindings: &dyn Bindings) -> bool {
+        // The service's id is a placeholder, as in `sample_volume_claims`.
         let claims = self.claims_of_slot(PublicId::from_u128(0), Slot::Replica(1), bindings);
         claims.iter().any(|claim| bindings.is_bound(&claim.name))
     }

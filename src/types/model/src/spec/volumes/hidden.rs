@@ -19,6 +19,8 @@ impl ServiceSpec {
         bindings: &dyn Bindings,
         hostname_of: &dyn Fn(&str) -> String,
     ) -> Result<(), SpecError> {
+        // Nothing can be hidden if the operator has declared that the data does not matter, or if
+        // the old spec did not pass its anonymous volumes from one task to the next.
         if self.is_labelled_stateless() || old.is_some_and(|old| !old.keeps_anonymous_volumes()) {
             return Ok(());
         }
@@ -39,6 +41,7 @@ impl ServiceSpec {
         bindings: &dyn Bindings,
         hostname_of: &dyn Fn(&str) -> String,
     ) -> Result<(), SpecError> {
+        // The old service, if it still has tasks that can write to the volumes.
         let writer = old.filter(|old| !is_scaled_to_zero(old));
 
         for mount in &self.task.container.mounts {

@@ -93,12 +93,14 @@ impl ServiceSpec {
         }
 
         for mount in &self.task.container.mounts {
-            // No other service has such a name.
+            // A name with the service's own id cannot be that of another service's volume.
             let source = mount.source.as_deref().unwrap_or_default();
             if source.contains(".Service.ID") {
                 continue;
             }
 
+            // A *claim* is a task's use of a volume, and only that of a writer binds it. The id is
+            // a placeholder, which is safe after the check above.
             let claim = self.claim_of(mount, self, PublicId::from_u128(0), Slot::Replica(1));
             if let Some(claim) = claim.filter(|claim| claim.binds()) {
                 targets.insert(claim.name, mount.target.as_str());
@@ -108,6 +110,7 @@ impl ServiceSpec {
         targets
     }
 
+    /// Returns true if both have the same image in any version, entrypoint and arguments.
     pub(crate) fn runs_same_command(&self, other: &ServiceSpec) -> bool {
         let first = &self.task.container;
         let second = &other.task.container;

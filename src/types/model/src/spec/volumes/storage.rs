@@ -82,6 +82,8 @@ impl Mount {
         PER_TASK_FIELDS.iter().any(|field| self.source_uses(field))
     }
 
+    /// Returns true if each *slot*, a replica's position, has its own source. Unlike with
+    /// `is_per_task`, the next task in that slot gets the same data.
     pub(super) fn is_per_slot(&self) -> bool {
         self.source_uses(".Task.Slot")
     }

@@ -1,6 +1,9 @@
 //! The checks that keep two tasks of one service from writing to the same data.
 //!
 //! A volume is *remote* if every node can reach its data, and *local* otherwise.
+//!
+//! A *claim* is a task's use of a local volume, which is *exclusive* if no other task of the
+//! service may write to it. A *binding* records the node that has such a volume.
 
 use super::storage::Storage;
 use super::{SHARED_LABEL, STATELESS_LABEL, VolumeClaim};
@@ -9,7 +12,8 @@ use crate::spec::{Mode, Order, ServiceSpec, SpecError};
 use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeSet;
 
-/// Validates the labels of this module, and warns about settings that the data overrides.
+/// Validates the two labels that permit several writers. Warns if start-first is replaced by
+/// stop-first, because the old and the new task would write to the same data.
 pub(in crate::spec) fn check_storage(
     spec: &ServiceSpec,
     warnings: &mut Vec<Warning>,

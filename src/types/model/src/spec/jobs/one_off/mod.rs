@@ -108,6 +108,8 @@ impl OneOff {
         ImageRef::parse(image).registry() == owner_image.registry()
     }
 
+    /// Returns true if the task gets the anonymous volumes that pass from each of the owner's tasks
+    /// to the next.
     fn uses_anonymous_volumes_of(&self, owner: &ServiceSpec) -> bool {
         if self.without_volumes || !owner.keeps_anonymous_volumes() {
             return false;
@@ -215,6 +217,8 @@ fn job_labels(owner: &ServiceSpec) -> Value {
     let mut labels = owner.labels.clone();
     labels.retain(|key, _| !key.starts_with("peer.") || INHERITED_LABELS.contains(&key.as_str()));
 
+    // With a single task, the job would bind each volume to its node. This label makes it bind only
+    // the volumes that its owner binds.
     if !owner.has_one_slot() {
         labels.insert(UNBOUND_LABEL.to_owned(), "true".to_owned());
     }
