@@ -1,5 +1,5 @@
-//! A client's TCP connection inside a QUIC stream between two agents, with both of its possible
-//! ends: a FIN and a reset.
+//! A client's TCP connection inside a QUIC stream between two agents. The receiver can distinguish
+//! the two ways in which such a connection ends: a FIN and a reset.
 //!
 //! The bytes travel in *chunks*: a length in two big-endian bytes, and then that many bytes. An
 //! empty chunk stands for a FIN. A QUIC stream that ends without one stands for a TCP reset.
@@ -29,8 +29,9 @@ const END: &[u8] = &[0; HEADER_BYTES];
 /// How long a closed stream waits for room for its end. Then it is aborted.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A stream below a [`TunnelStream`]. A successful write accepts at least one byte, and a read
-/// after a failed read does not return data.
+/// The stream that carries the chunks of a `TunnelStream`: a QUIC stream, except in tests. A
+/// successful write must accept at least one byte, and a read after a failed read must not return
+/// data.
 pub trait Carrier: AsyncRead + AsyncWrite + Unpin {
     /// Like `poll_write`, but the stream may keep `bytes` instead of copying them.
     fn poll_write_owned(
@@ -72,6 +73,7 @@ pub struct TunnelStream<S = ByteStream> {
     header_bytes: usize,
     /// The number of bytes that are left of the incoming chunk.
     unread_bytes: usize,
+    /// True once the empty chunk, which stands for a FIN, has arrived.
     has_read_end: bool,
 
     /// The second byte of the outgoing header, if the carrier has accepted only the first.

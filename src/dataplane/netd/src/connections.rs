@@ -15,6 +15,9 @@
 //!
 //! The *router* is the network namespace that connects this node's containers to other nodes. The
 //! *agent* is the node's main process, which sends the table and receives the reports.
+//!
+//! A *dump* is one listing of the conntrack table. It is *atomic* if it cannot have missed an
+//! entry. A *connection attempt* is a SYN that has no answer yet.
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
@@ -58,10 +61,13 @@ pub type BackendChanges = BTreeMap<Ipv4Addr, BackendChange>;
 
 /// A request to the task.
 pub enum Job {
-    /// Reports `version` as applied, at `not_before` at the earliest. Its rules are installed.
+    /// Requests the report that `version` is applied. The sender has already installed its rules.
     Confirm {
         version: u64,
+        /// The backends that were added or removed since the previous `Confirm`.
         backends: BackendChanges,
+        /// The earliest time for the report. Until then, a client may still have a cached DNS
+        /// answer with an address that the table has removed from that name.
         not_before: Instant,
         agent: Reporter,
     },
@@ -90,6 +96,9 @@ pub fn start(
         timeouts,
         table,
         probes,
+        // With `Ignore`, the entries of ended connections do not delay a drain, and are left to
+        // expire. The other mode deletes them to avoid a race with dockerd, which never changes the
+        // router's entries.
         tracker: RemovalTracker::new(EndedEntries::Ignore),
         removed: BTreeMap::new(),
         drains: BTreeMap::new(),
@@ -103,7 +112,8 @@ pub fn start(
 /// A backend that was removed from its virtual IP and may still have connections.
 struct RemovedBackend {
     since: Instant,
-    /// True once its connection attempts and UDP flows were deleted.
+    /// True once a poll has found the backend overdue. That poll deletes the entries of its
+    /// connection attempts and UDP flows.
     is_rerouted: bool,
 }
 
@@ -277,8 +287,9 @@ impl Poller {
             .map(|(task, drain)| DrainingTask {
                 id: *task,
                 backends: drain.addresses.clone(),
-                // No connection outside the dump counts here, and `may_be_routed` has no effect
-                // with `EndedEntries::Ignore`.
+                // The first field is for connections through a proxy, which the router lacks. The
+                // second only delays the deletion of ended entries, which this task never deletes.
+                // So both are always false.
                 has_other_connections: false,
                 may_be_routed: false,
             })
@@ -316,9 +327,20 @@ impl Poller {
     }
 
     /// Updates the state of the removed backends, and returns the entries to delete.
+    ///
+    /// A removed backend passes through these stages:
+    ///
+    /// - For `REROUTE_AFTER`, it may still answer, and none of its entries is deleted.
+    /// - The first poll after that deletes its connection attempts and UDP flows, and marks it as
+    ///   rerouted.
+    /// - Later polls delete a connection only if it is stuck and the backend is lost.
+    ///
+    /// The backend is forgotten as soon as it has no open connection left.
     fn check_removed(&mut self, dump: &ConntrackDump, now: Instant) -> Vec<ConntrackEntry> {
-        // The attempts to a backend are rerouted only once. Later ones cannot have come through
-        // its virtual IP, so they do not delay a version.
+        // The tracker delays the versions while attempts are pending, and returns the overdue
+        // attempts. It skips an entry for which this closure returns `None`. That includes the
+        // entries of a rerouted backend, because a later attempt cannot have come through the
+        // virtual IP.
         let removed_at = |entry: &ConntrackEntry| {
             let backend = self.removed.get(entry.backend_addr.ip())?;
             (!backend.is_rerouted).then_some(backend.since)
@@ -326,6 +348,7 @@ impl Poller {
         let overdue_attempts = self.tracker.check_attempts(&dump.entries, removed_at, now);
         let mut to_delete: Vec<ConntrackEntry> = overdue_attempts.into_iter().cloned().collect();
 
+        // `in_use` collects the backends with an open connection that `is_stale` lets stay.
         let mut in_use = BTreeSet::new();
         for entry in dump.entries.iter().filter(|entry| !entry.has_ended()) {
             if self.is_stale(entry, now) {
@@ -348,8 +371,9 @@ impl Poller {
         to_delete
     }
 
-    /// Returns true if `entry` keeps a client on a removed backend and must be deleted. The tracker
-    /// decides this for the connection attempts that were pending at the removal.
+    /// Returns true if `entry` keeps a client on a removed backend and must be deleted. Before the
+    /// rerouting, this covers only UDP flows, because `check_removed` passes the connection
+    /// attempts to the tracker.
     fn is_stale(&self, entry: &ConntrackEntry, now: Instant) -> bool {
         let address = *entry.backend_addr.ip();
         let Some(backend) = self.removed.get(&address) else {

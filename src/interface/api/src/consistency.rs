@@ -177,7 +177,8 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
     }
 
     // This node already has the reply to an earlier attempt. The core repeats it, which needs no
-    // quorum.
+    // quorum. `None` is the fingerprint, which is left out because only the existence of a reply
+    // matters here.
     if let Some(ticket) = options.ticket
         && let Ok(Some(_)) = api
             .agent

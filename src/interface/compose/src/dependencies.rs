@@ -118,8 +118,9 @@ fn remove_impossible(
                 && dependency.condition == Condition::Healthy
                 && lacks_health_check(spec)
             {
-                // Only `peer stack deploy` warns, because it lacks this rule.
-                // In a project that works with Docker Compose, the image has a health check.
+                // Only `peer stack deploy` lacks `RequiresDependencies`, so only it warns. `peer
+                // deploy` reads files that work with Docker Compose, which shows that the image has
+                // a health check.
                 report.warn(
                     &format!("services.{}.depends_on.{name}", services[index].short_name),
                     "the file defines no health check: unless the image has one, a running task \

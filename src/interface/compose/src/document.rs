@@ -100,8 +100,9 @@ fn keep_merge_tags(
             return Err(ComposeError::TagInStack(file, tag.line, tag.name));
         }
 
-        // The tag is not on a value that only mapping keys lead to. Docker Compose accepts such a
-        // tag, but keeps what it was meant to remove.
+        // A tag can apply only to a value that is reached through mapping keys alone, so not inside
+        // a list or on the whole document. Docker Compose accepts such a misplaced tag, but keeps
+        // what it was meant to remove.
         if tag.keys().is_none_or(|keys| keys.is_empty()) {
             return Err(ComposeError::MisplacedTag(file, tag.line, tag.name));
         }

@@ -146,7 +146,8 @@ fn expand(
     let value = interpolate_like_compose(text, &mut value_of, &mut unset)
         .map_err(|error| fail(error.into()))?;
 
-    // Without braces, the supposed name may be a part of a password.
+    // The error names the unset variable only if it was written as `${NAME}`. In `$NAME`, the
+    // supposed name may be a part of a password.
     if let Some(missing) = unset.into_iter().next() {
         let reason = match text.contains(&format!("${{{missing}}}")) {
             true => LineError::Unset(missing),

@@ -67,8 +67,9 @@ impl AccountUpdate<'_> {
             return Err(error);
         }
 
-        // The request of an earlier leader may still change the key. The old key is therefore
-        // checked first, or both checks could miss the account.
+        // An earlier leader's request to change the key may reach the CA between the next two
+        // checks. With the old key checked first, one of them still finds the account. In the other
+        // order, both could miss it, and a second account would be created.
         let is_key_rejected = is_rejected(self.client, existing, &error).await;
         if let Some(account) = self.find_by_next_key(existing).await? {
             return Ok(UpdatedAccount {

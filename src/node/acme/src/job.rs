@@ -5,6 +5,9 @@
 //!
 //! The *core* is the agent's state machine, which lists the jobs to run on the leader. The *issuer*
 //! is the task that starts them.
+//!
+//! A job's *ticket* identifies the attempt, and its reports return it unchanged. `deliver` sends a
+//! report, and gives up when the token that it receives is cancelled.
 
 use crate::account::AccountUpdate;
 use crate::client::CaClient;

@@ -45,7 +45,9 @@ pub enum Scan {
     Full,
     /// The entries of recently removed targets, and of targets on nodes that are down.
     Recent,
-    /// Like `Recent`, after the removal of targets that cannot answer a connection attempt.
+    /// The same entries as `Recent`, but connection attempts to removed targets are deleted at
+    /// once, without time for an answer. It is used after the rules have stopped sending to nodes
+    /// whose published ports this node cannot reach.
     Unreachable,
 }
 

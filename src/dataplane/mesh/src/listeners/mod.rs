@@ -72,6 +72,7 @@ pub struct Listeners {
     edge_ports: BTreeMap<Port, Entrance>,
     /// Like `problems`, for the ports of the edge.
     edge_problems: BTreeMap<u16, String>,
+    /// Deletes the conntrack entries that keep UDP clients on Swarm after a migration.
     swarm_flows: SwarmFlows,
 }
 
@@ -119,8 +120,9 @@ impl Listeners {
 
     /// Applies each of `tables`. The caller drops the future to stop.
     pub async fn run(mut self, mut tables: watch::Receiver<(u64, Arc<RouteTable>)>) {
-        // The core starts with an empty table of version 0, which must not close inherited sockets.
-        // If the cluster has no port any more, it may never send another table.
+        // The first table, version 0, is an empty placeholder, which must not close inherited
+        // sockets. They stay until a real table arrives, but at most for `HOLD_TIME`, because a
+        // cluster without ports may never send one.
         let mut awaits_table = !self.sockets.is_empty();
         let mut rebind = Instant::now() + HOLD_TIME;
         // This is cancelled when the node is removed from the cluster. All sockets then close.

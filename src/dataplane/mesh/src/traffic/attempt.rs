@@ -24,6 +24,7 @@ struct PendingAttempt {
     started: Instant,
     /// The time until the response's headers, once they have arrived.
     latency: Option<Duration>,
+    /// Shows whether the client has closed its side of the connection. `watch_client` sets it.
     client: Option<Arc<ClientEnd>>,
     /// `None` unless the request's body is streamed.
     upload: Option<Arc<UploadWatch>>,
@@ -60,8 +61,8 @@ impl Attempt {
         self.0.is_some()
     }
 
-    /// Ends the latency of a response whose result depends on its body. If the attempt is then
-    /// dropped, it counts as unfinished.
+    /// Records that the response's headers have arrived, which fixes the latency. Use it if the
+    /// result still depends on the body. If the attempt is then dropped, it counts as unfinished.
     pub fn record_headers(&mut self) {
         if let Some(pending) = &mut self.0 {
             pending.latency = Some(pending.latency());

@@ -63,11 +63,12 @@ pub(super) struct Daemon {
     connects: Vec<PendingConnect>,
     /// The node's routes that were last reported. `None` if this agent has received none yet.
     routes: Option<Vec<Ipv4Net>>,
-    /// Likewise, the DNS names that had several meanings for a container that resolved them.
+    /// The ambiguous DNS names that were last reported, or `None` if this agent has received none
+    /// yet. A name is ambiguous if it had several meanings for a container that resolved it.
     ambiguous_names: Option<Vec<AmbiguousName>>,
     /// The error of the last [`Daemon::sync`], if it failed.
     pub(super) failure: Option<String>,
-    /// The number of retries since the first of the latest failures.
+    /// Counts the calls of `sync` in a row that have followed a failed one.
     pub(super) retries: u32,
 }
 

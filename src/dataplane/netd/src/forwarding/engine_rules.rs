@@ -59,7 +59,9 @@ enum Rule {
     Masquerade(String),
 }
 
-/// The rules that have existed, saved for one process of the engine.
+/// The known rules, with the engine process for which they are saved. `load` ignores a file of
+/// another process. Only a running daemon carries the rules over to a restarted engine, in
+/// `follow_engine`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct KnownRules {
     /// The result of [`engine_instance`]. It is empty until the engine's process has been visible.

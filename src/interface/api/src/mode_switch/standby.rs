@@ -239,7 +239,7 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let (params, spec) = parse_init(body)?;
     let node = init_or_join(switch, params).await?;
 
-    // Docker's clients expect a join token for each role.
+    // `member` returns the API of the cluster that was just created.
     let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
     // `None` writes the settings without a version check. The write also creates a join token for
     // each role, which Docker's clients expect.

@@ -38,7 +38,9 @@ fn random_id() -> ApiResult<Ticket> {
 }
 
 /// Returns the id for the attempt after the one with `id`, which failed with `error`.
-/// `index_before` is a log index from before the first attempt.
+///
+/// Once `since` is set, it never changes. The first retry takes it from the agent's error response,
+/// or else uses `index_before`, a log index from before the first attempt.
 fn id_for_retry(id: Ticket, error: &ApiError, index_before: u64) -> Ticket {
     let from_agent = error
         .body()

@@ -116,8 +116,9 @@ impl ServicePlan {
             original,
         };
 
-        // An interrupted move may have stopped a service that this one needs, so the number of its
-        // running tasks can be too low. With a count of 0, the move would not wait for it at all.
+        // A service that is on peer but has no phase is from an interrupted move. That move may
+        // have stopped a service that this one needs, so too few of its tasks may run in Swarm now.
+        // The move waits for `journal.running` tasks on peer, so with 0 it would not wait at all.
         let is_resumed = plan.is_on_peer && plan.phase.is_none();
         if is_resumed && plan.journal.replicas != Some(0) {
             plan.journal.running = plan.journal.running.max(1);
@@ -184,7 +185,8 @@ impl ServicePlan {
     /// Returns true if the service's data, ports and restart policy let its tasks start on peer
     /// while Swarm still runs it.
     fn can_start_early(&self, parsed: &model::ServiceSpec) -> bool {
-        // The empty set means that no volume is bound yet. `has_local_data` covers the volumes.
+        // `is_stateless` takes the names of the bound volumes. None is bound yet, so the set is
+        // empty, and `has_local_data` excludes a service with volumes instead.
         if !parsed.is_stateless(&BTreeSet::new()) || self.has_local_data {
             return false;
         }

@@ -100,7 +100,8 @@ impl CanaryProgress {
         let verdict = canary::verdict(status);
         let receives_traffic = status.steps.iter().any(|step| step.percent > 0);
         match (self.is_promoted(), status.verdict.as_str()) {
-            // A blue-green release has no traffic to analyze, so that is no reason for a warning.
+            // A blue-green release has 0% in every step. It has no traffic to analyze, so the
+            // missing verdict is no reason for a warning.
             _ if !receives_traffic => console.note(&format!(
                 "{release} is not analyzed, because it receives no share of the traffic"
             )),

@@ -88,8 +88,9 @@ impl<'a> TaskCounts<'a> {
             _ => Self::per_slot(tasks, slot_count(service.spec.replicas()), is_alive),
         };
 
-        // A periodic task that awaits its next run is not counted above. If the cluster reports
-        // that the service has converged, all tasks are done.
+        // A task that exits successfully and is restarted by its policy is not counted above while
+        // it waits for that restart. If the cluster reports that the service has converged, all
+        // tasks are done.
         if progress.rollout.state == VerdictState::Converged
             && let Some(desired) = counts.desired
         {

@@ -87,10 +87,12 @@ impl ServicePoll {
             return error;
         }
 
-        // With `has_swarm_wording`, the text is the docker CLI's, which repeats the update's state.
+        // With `has_swarm_wording`, the text is the docker CLI's: it has the word "paused", and the
+        // cause repeats the update's state.
         let mut paused = "paused";
 
-        // The error may be printed after a rollback, when the update is no longer paused.
+        // Otherwise the text omits that state, because it may be printed after a rollback, when the
+        // update is no longer paused.
         if !target.options.has_swarm_wording {
             cause = without_state(cause);
             paused = "failed";

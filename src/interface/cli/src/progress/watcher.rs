@@ -5,6 +5,9 @@
 //!
 //! The *verdict* is the outcome of the awaited revision: in progress, converged, or a failure.
 //! `target.operation` is what the command did. It determines which verdicts are a success.
+//!
+//! A *canary release* gives the new revision a share of the traffic in steps, and is *promoted*
+//! after the last one. A *pre-start hook* is a job that must succeed before the new tasks start.
 
 use super::canary::CanaryProgress;
 use super::countdown::{Countdown, monitor_period};
@@ -184,7 +187,9 @@ impl<'a> ServiceWatcher<'a> {
         }
     }
 
-    /// Returns true if a canary release is in progress, but the command has reached its goal.
+    /// Returns true if the wait may end although a canary release is still in progress. A scale
+    /// needs only its tasks. A deploy ends at a step that only an operator can end. A rollback must
+    /// wait until the release is over.
     fn may_leave_canary(&self, poll: &ServicePoll) -> bool {
         if self.canary.active().is_none() {
             return false;

@@ -10,6 +10,11 @@
 //!
 //! The *gate* is the chain that forwards a port only for the clients that ufw or firewalld admits.
 //! A *private* port has a `listen` or `allow` option, and is listed in the table's `access`.
+//!
+//! The *userspace data plane* is the agent's own proxy, which binds each single port first. The
+//! `tracker` decides when a version of the route table is reported as `Applied`: once no connection
+//! attempt to a removed replica is pending. During a migration, *Swarm's flows* are the conntrack
+//! entries that keep UDP clients on Swarm's replicas.
 
 use super::Reconciler;
 use crate::kernel::error::SyncError;
@@ -160,8 +165,9 @@ impl Reconciler {
         self.writer.write(rules).await?;
         let after = self.netfilter.generation();
 
-        // If the generation rose by more than one, another program made a change, possibly to the
-        // mesh's table.
+        // This write raises the generation by one. If it rose by more, another program made a
+        // change, possibly to the mesh's table. `None` then makes the next `check_rules` rewrite
+        // the rules.
         let expected = before.map(|before| before.wrapping_add(1));
         self.generation = if after == expected { after } else { None };
         Ok(())

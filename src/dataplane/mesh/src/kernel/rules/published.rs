@@ -48,8 +48,9 @@ impl Rules {
             ));
         }
 
-        // The *gate* admits only the clients that ufw or firewalld accepts. The engine binds
-        // host-mode ports on all addresses, so it precedes `publish_on`.
+        // The *gate* admits only the clients that ufw or firewalld accepts. It also covers
+        // host-mode ports, which the engine binds on all addresses. Its rule must therefore come
+        // before the one that skips all addresses other than `publish_on`.
         if let Some(gate) = &self.gate {
             write_chain(out, "firewall", gate.statements(&from_container_bridges()))?;
             rules.push("fib daddr type local jump firewall".to_owned());
@@ -128,8 +129,8 @@ impl Rules {
     fn select_replica(&self, port: &Port, rule: &PortRule) -> Vec<String> {
         let mut statements = self.skip_host_ports(port, rule);
 
-        // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
-        // first replica.
+        // Without a replica, drop the packet, so that it leaves no conntrack entry. Such an entry
+        // would keep a UDP flow untranslated even after the first replica has started.
         if rule.targets.is_empty() {
             statements.push("drop".to_owned());
             return statements;

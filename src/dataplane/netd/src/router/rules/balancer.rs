@@ -320,6 +320,7 @@ impl Script {
             self.after_elements,
         ]
         .concat();
+        // A new `pickN` chain comes first, because the other commands may refer to it.
         if commands.is_empty() {
             return commands;
         }

@@ -57,7 +57,7 @@ impl ServicePlan {
         }
 
         self.bound_volumes = (1..=replicas)
-            // The same spec supplies the mounts and the replica count, unlike in `local_volumes`.
+            // With the real replica count, this omits the volumes that replicas share.
             .map(|slot| claimed_volumes(parsed, parsed, slot))
             .collect();
 
@@ -194,8 +194,11 @@ fn local_volumes(parsed: &model::ServiceSpec, replicas: Option<u32>) -> BTreeSet
         .collect()
 }
 
-/// Returns the names of the volumes that peer binds for the replica `slot`. The mounts come from
-/// `parsed`, and the replica count and the labels from `current`.
+/// Returns the names of the volumes that peer binds for the replica `slot`.
+///
+/// The mounts come from `parsed`. The replica count and the labels, which decide whether replicas
+/// share a volume, come from `current`. The two specs differ only for `local_volumes`, which passes
+/// a copy with one replica.
 fn claimed_volumes(
     parsed: &model::ServiceSpec,
     current: &model::ServiceSpec,

@@ -27,9 +27,9 @@ pub enum Conflict {
 pub struct SpecVersions<'a> {
     /// The spec from the files, with the variables of the stored release.
     pub base: &'a ServiceSpec,
-    /// The spec from the files, with the other variables.
+    /// The spec from the same files, with the changed variables.
     pub new: &'a ServiceSpec,
-    /// What the deploy has made of `base`.
+    /// The spec that the last deploy has stored: `base` with that deploy's edits.
     pub stored: &'a ServiceSpec,
     /// True if the files build the image of `new`.
     pub is_built: bool,
@@ -61,8 +61,9 @@ impl SpecVersions<'_> {
             remove_pin(&mut stored, self.base);
         }
 
-        // The deploy has replaced or removed single mounts, so `merge_mounts` merges them by
-        // target. With equal mounts in `base` and `new`, the JSON merge below keeps that result.
+        // Mounts must be matched by target, because the deploy has replaced or removed some. Put
+        // the result of `merge_mounts` into `stored`, and copy the mounts of `new` into `base`. The
+        // JSON merge below then finds no change in the mounts, and keeps those of `stored`.
         if self.changes_mounts() {
             base.container_mut().mounts = self.new.container().and_then(|it| it.mounts.clone());
             stored.container_mut().mounts = Some(self.merge_mounts()?);
@@ -110,7 +111,9 @@ fn remove_pin(stored: &mut ServiceSpec, base: &ServiceSpec) {
     }
 }
 
-/// Merges JSON values. Null stands for an absent field.
+/// Applies the change from `base` to `new` to the value `stored`. If the variables and the deploy
+/// have both changed it, the merge continues item by item or field by field. Fails if both have
+/// changed the same value differently. Null stands for an absent field.
 fn merge(base: &Value, new: &Value, stored: &Value) -> Result<Value, Conflict> {
     if base == new || new == stored {
         return Ok(stored.clone());

@@ -201,8 +201,12 @@ impl Replacer<'_> {
         uses
     }
 
-    /// Like [`Project::local_path`], but the sources of `image` are local however they are spelled.
-    /// An empty directory on the node would hide them.
+    /// Returns the path on this machine that a mount's `source` stands for, or `None` if it is a
+    /// path on the nodes.
+    ///
+    /// Besides the project's own paths, this includes the build context of `image`, and a path that
+    /// its Dockerfile copies to `target`. As a path on the node, such a mount would hide the
+    /// image's files behind an empty directory.
     fn local_path(&self, source: &str, target: &str, image: &str) -> Option<PathBuf> {
         if let Some(path) = self.project.local_path(source) {
             return Some(path);

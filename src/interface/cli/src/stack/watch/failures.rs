@@ -30,7 +30,9 @@ impl ReleaseWatcher<'_> {
         while let Some(failure) = self.status.failures.get(self.errors.len()) {
             let mut error = self.explain(failure).await;
 
-            // The cluster reports a timeout without the counts of the tasks.
+            // A failure without a verdict, such as a timeout, lacks the counts of the tasks, so add
+            // the last displayed progress. That does not explain an `Overridden` release, which
+            // stopped because another command changed one of its services.
             let is_unexplained = failure.verdict.is_none() && state != ReleaseState::Overridden;
             if is_unexplained && let Some(progress) = group.progress_of(&failure.service) {
                 let message = format!("{error} (last progress: {progress})");
