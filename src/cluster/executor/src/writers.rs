@@ -66,7 +66,8 @@ impl Executor {
         }
     }
 
-    /// Returns whether the service of `writer` shares `volume` with the service `other`.
+    /// Returns whether `writer` shares `volume` on purpose with `other`, the service of the task
+    /// that is about to start. That task then need not wait for `writer`.
     fn is_sharing(&self, writer: TaskId, volume: &str, other: ServiceId) -> bool {
         let Some(service) = self.service_of(writer) else {
             return false;
@@ -75,6 +76,7 @@ impl Executor {
             return false;
         }
 
+        // `writer` itself may be stopping. Any task of its service that should run is enough.
         self.index.users_of(volume).any(|user| {
             let should_run = self
                 .tasks
@@ -90,8 +92,11 @@ impl Executor {
     }
 }
 
-/// Returns the service for which a task uses its volumes. A one-off task with a `volume_owner`
-/// counts as a task of that service, so the two never share a volume.
+/// Returns the service for which a task uses its volumes. This is normally its own service.
+///
+/// A one-off task, such as a migration, can have a `volume_owner`: the service whose volumes it
+/// uses. It then counts as a task of that service. The exception for shared volumes therefore does
+/// not apply, and it never writes at the same time as that service's tasks.
 fn service_of_volumes(assignment: &Assignment) -> ServiceId {
     assignment.volume_owner.unwrap_or(assignment.task.service)
 }

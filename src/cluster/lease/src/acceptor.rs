@@ -120,8 +120,8 @@ impl Lease {
             return;
         }
 
-        // An equal ballot is a retransmission after a lost response. It is safe to promise it
-        // again.
+        // `min_ballot` is the lowest ballot that this voter may still promise or accept. An equal
+        // ballot is a retransmission after a lost response. It is safe to promise it again.
         if ballot < self.durable.min_ballot() {
             self.reject(from, now);
             return;
@@ -138,7 +138,8 @@ impl Lease {
         if last < required && !is_injected(Bug::PrepareIgnoresLog) {
             self.send(from, LeaseMessage::LogBehind { ballot, required });
 
-            // This node is the better candidate. Only the candidate's set may list it as a voter.
+            // This node's log is ahead, so it should campaign soon itself. It first adopts the
+            // candidate's voter set if that is newer, because its own may not list it as a voter.
             self.learn_voter_set(voter_set, now);
             self.advance_campaign(now);
             return;

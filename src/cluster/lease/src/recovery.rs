@@ -330,8 +330,8 @@ impl Lease {
         }
 
         // It may also have forgotten a grant, to an unknown node. Block all candidates until that
-        // grant has expired. The comparison uses `promised`, because only that field identifies
-        // the node that may have a grant.
+        // grant has expired. The comparison uses `promised` and not `min_ballot`, because the grant
+        // that a restarted voter assumes is only for the node in `promised`.
         if highest_promise > self.durable.promised || was_restored {
             let ballot = Term {
                 round: highest_promise.round,

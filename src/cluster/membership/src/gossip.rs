@@ -87,7 +87,8 @@ impl Membership {
     ) -> Result<(), SenderNotAdmitted> {
         let sender = &view.header.src;
 
-        // The packet itself can change the sender's state, unless that is already alive.
+        // `affected` lists the members whose entries are copied from foca to the table afterwards.
+        // Any packet can make its sender alive, so the sender is listed unless it already is alive.
         let is_known_alive = self.table.is_alive_in(sender.node, sender.generation);
         let mut affected = Vec::new();
         if !is_known_alive {

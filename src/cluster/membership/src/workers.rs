@@ -251,7 +251,9 @@ impl Membership {
             return false;
         };
 
-        // A `lead` of zero also uses up the worker's one report: it has the current generation.
+        // `lead` is how far the worker's number is above this node's generation. Each worker may
+        // report a lost generation only once. A `lead` of zero also uses up that report, because it
+        // shows that the worker already has the current generation.
         let is_first_report = self.workers.up_to_date.insert(worker);
         if !is_first_report || !(1..=MAX_LOST_GENERATIONS).contains(&lead) {
             return false;

@@ -47,8 +47,9 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the hook needs a rollout to report its state, even if no task is outdated.
     ///
-    /// A new service has one only after a failure. Its first tasks would otherwise count against
-    /// that rollout, although they may crash until another service has started.
+    /// A new service, which has no `previous` revision, gets a rollout only if its hook fails or
+    /// has an unknown result. Otherwise the crashes of its first tasks would fail that rollout,
+    /// although such crashes are normal until the services that it depends on have started.
     pub(super) fn pre_start_needs_rollout(&self) -> bool {
         match self.pre_start {
             PreStartState::Passed => false,
@@ -80,7 +81,8 @@ impl ServiceReconciler<'_> {
                 };
                 self.fail_update(action, cause);
             }
-            // After a rollback, the next deploy would run the hook again without being asked to.
+            // The hook may or may not have done its work, so the update always pauses for an
+            // operator. After a rollback, the next deploy would run the hook a second time.
             PreStartState::Unknown(cause) => {
                 let remedy = unknown_hook_remedy(&self.service.name);
                 self.fail_update(FailureAction::Pause, format!("{cause}; {remedy}"));
@@ -184,7 +186,8 @@ impl ServiceReconciler<'_> {
         match &self.pre_start {
             PreStartState::Passed => None,
             PreStartState::Running(_) => Some(RolloutVerdict::InProgress),
-            // The tasks of the earlier revision have their own verdict.
+            // The hook has not succeeded, but the service still has the tasks of an earlier
+            // revision. They decide the verdict.
             _ if self.service.previous.is_some() => None,
             PreStartState::Failed(cause) | PreStartState::Unknown(cause) => {
                 Some(RolloutVerdict::Failed(cause.clone()))

@@ -172,7 +172,8 @@ impl<'a> ServiceReconciler<'a> {
             return tasks.clone();
         };
 
-        // The first cause stays, because the task that it describes is deleted in time.
+        // A paused rollout keeps its stored verdict. The cause in it quotes the error of a task,
+        // and could not be computed again once that task has been deleted.
         let stored = self.stored_progress().map(|stored| &stored.rollout);
         match (rollout.state, stored) {
             (RolloutState::Updating | RolloutState::RollbackStarted, _) => {

@@ -110,8 +110,8 @@ impl ServiceReconciler<'_> {
         };
 
         if let Some(refusal) = &self.rollback_refusal {
-            // The reason of a canary release is a phrase of its own. Any other continues the
-            // sentence.
+            // The reason of a canary release, such as "the canary was aborted", needs a colon
+            // before it. Any other reason, such as "due to failure ...", continues the sentence.
             let separator = if canary_outcome.is_some() { ":" } else { "" };
             rollout.state = RolloutState::Paused;
             rollout.message = format!(

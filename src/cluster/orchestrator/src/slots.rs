@@ -26,9 +26,10 @@ use std::collections::BTreeSet;
 impl ServiceReconciler<'_> {
     /// Determines the slots that a long-running service should have, and loads them.
     ///
-    /// If only some slots are loaded, it keeps the earlier result. A reconciliation leaves a live
-    /// task in exactly the desired slots, so it returns `NeedsAllSlots` if a loaded slot no longer
-    /// matches that.
+    /// If only some slots are loaded, it keeps the earlier result and only checks it. After each
+    /// reconciliation, every desired slot has a live task, and no other slot has one. If a loaded
+    /// slot breaks this rule, the result may be outdated. The error `NeedsAllSlots` then makes the
+    /// caller repeat the reconciliation with all slots.
     pub(super) fn update_desired_slots(&mut self, spec: &ServiceSpec) -> Result<(), NeedsAllSlots> {
         if self.has_all_slots {
             self.select_slots(spec);

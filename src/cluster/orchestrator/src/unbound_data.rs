@@ -147,16 +147,19 @@ impl ServiceReconciler<'_> {
         services
     }
 
-    /// Returns whether the data of `binding` is that of another service, whose constraints keep it
-    /// on other nodes than `task`.
+    /// Returns whether placement constraints keep `task` away from the bound copy. That is the case
+    /// if a service writes to that copy, and no node satisfies the constraints of both that service
+    /// and `task`.
     fn is_kept_from(&self, task: &Task, binding: &VolumeBinding) -> bool {
-        // A slot that has used the data waits for its move.
+        // This slot has had a task on the bound node, so the bound copy is its own data. It must
+        // wait until an operator moves the volume, and must not start with another copy.
         let mut history = self.tasks.in_slot(task.slot);
         if history.any(|other| other.node == Some(binding.node)) {
             return false;
         }
 
-        // A constraint that no node satisfies may be a mistake.
+        // Constraints that no node satisfies may be a mistake, so they are no reason for a separate
+        // copy.
         let Some(spec) = self.specs.get(&task.revision) else {
             return false;
         };

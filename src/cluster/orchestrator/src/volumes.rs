@@ -120,8 +120,9 @@ fn is_working(node: &NodeInfo) -> bool {
 impl ServiceReconciler<'_> {
     /// Returns a volume's stored binding, or else the one that this plan has created.
     ///
-    /// A hold that this plan ends lasts until that change is committed. A task that was placed
-    /// earlier would be stopped by the next plan, which still reads the hold.
+    /// The stored binding wins over this plan's changes to it. A hold that this plan ends therefore
+    /// lasts until that change is committed. Otherwise this plan could place a task, and the next
+    /// plan, which still reads the stored hold, would stop it again.
     pub(super) fn binding(&self, name: &str) -> Option<&VolumeBinding> {
         let stored = self.input.records.volume(name);
         stored.or_else(|| self.volumes.changed.get(name))

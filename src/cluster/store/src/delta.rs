@@ -291,7 +291,8 @@ impl Store {
         acked
     }
 
-    /// Returns false for a number of one of this node's own logs that is not on its disk.
+    /// Returns whether this node may acknowledge a superseded `log` up to `number`. It always may
+    /// for another node's log. For one of its own logs, its disk must record at least that number.
     fn may_ack_superseded(&self, log: LogId, number: u32) -> bool {
         if log.author != self.me {
             return true;

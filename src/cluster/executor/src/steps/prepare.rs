@@ -19,6 +19,7 @@ use std::time::Duration;
 const CREATE_OP_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TaskMachine {
+    /// Pulls the image if the attempt needs that, and otherwise goes on to create the container.
     pub(crate) fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         let Some(spec) = self.spec() else {
             return Flow::Wait;
@@ -28,10 +29,13 @@ impl TaskMachine {
         if !self.can_send_attempt_op(ctx) {
             return Flow::Wait;
         }
+        // `create_blocked` is a reason to wait, such as secrets that are still encrypted. If it is
+        // set, `show_blocker` copies it to the task's status and returns true.
         if self.show_blocker(|assignment| &assignment.create_blocked) {
             return Flow::Wait;
         }
-        // Swarm stores such a spec but cannot run it, so every task is rejected.
+        // `rejection` is set for a spec that Swarm accepts but cannot run. As in Swarm, each of its
+        // tasks is rejected.
         if let Some(reason) = &spec.task.container.rejection {
             self.reject(reason, ctx);
             return Flow::Continue;
@@ -59,8 +63,9 @@ impl TaskMachine {
             return Flow::Wait;
         }
 
-        // A container that is only listed may lack its networks, so the operation must have
-        // completed too. Otherwise it is repeated.
+        // The engine can list a container before its networks are attached. The step therefore ends
+        // only if the create operation has also succeeded (`was_created`). Otherwise that operation
+        // is repeated.
         let state = self.container_state(ctx.containers);
         if matches!(state, Some(ContainerState::Created)) && self.attempt.container.was_created() {
             self.ops.reset_tries();
@@ -111,8 +116,9 @@ impl TaskMachine {
     pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.advance_phase(TaskPhase::Ready, "prepared", ctx);
 
-        // The client of a one-off command needs the container's id to attach before the start. Such
-        // a task has a `run`, like every task of a job that records its runs.
+        // The client of a one-off command needs the container's id to attach before the start.
+        // `run` is set for such a task. It is also set for the tasks of scheduled jobs and
+        // pre-start hooks, which report the id early too.
         let assignment = self.assignment.as_ref();
         if assignment.is_some_and(|assignment| assignment.task.run.is_some()) {
             self.record_container(ctx);

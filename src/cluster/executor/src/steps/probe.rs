@@ -37,6 +37,8 @@ impl TaskMachine {
         };
     }
 
+    /// Probes a starting task until the ports that it waits for are open, or until the `deadline`.
+    /// The task then counts as running in both cases.
     pub(crate) fn step_probe(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> Flow {
         if self.end_attempt_if_container_failed(ctx) {
             return Flow::Continue;
@@ -48,6 +50,8 @@ impl TaskMachine {
             return Flow::Wait;
         }
 
+        // `awaited` are the ports that still delay the start. `closed` are all ports to probe,
+        // which include the optional ones.
         let awaited = assignment.readiness.awaited(open);
         let closed = &assignment.readiness.at_start() - open;
         if awaited.is_empty() || ctx.now.mono >= deadline {
@@ -92,8 +96,9 @@ impl TaskMachine {
             return;
         };
 
-        // A target that is routed again later needs a new probe. The ports of the task's own
-        // revision stay listed, because the leader compares the task's successor with them.
+        // Forget the open ports that are no longer probed, so that they get a new probe if a route
+        // uses them again. Keep those that the task's own spec publishes: during an update, the
+        // leader checks that the new task opens the same ports.
         let probed = &assignment.readiness.probed;
         let own_ports = assignment.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
         let is_own = |port: u16| own_ports.iter().any(|own| own.target == port);
@@ -169,7 +174,8 @@ impl TaskMachine {
             .probes
             .schedule_next(&opened, pace, ctx.now.mono);
 
-        // A list of open ports in the status would override the task's health check.
+        // A task with a health check must keep `open_ports` at `None`. Nodes route to the ports in
+        // that field without waiting for the check.
         match &mut self.status.open_ports {
             Some(open_ports) => open_ports.extend(opened),
             None => self.status.open_route_targets.extend(opened),

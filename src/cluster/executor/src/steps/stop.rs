@@ -6,7 +6,8 @@
 //!
 //! An *eviction* stops a task without a change of its desired state: either the leader has marked
 //! the task as evicted, or the machine is shutting down. An *attempt* is one run of the task's
-//! container. `is_outage` is true for the reason of a machine's shutdown.
+//! container. `attempt.eviction` holds the reason for an eviction as text, and `is_outage` is true
+//! if that reason is the machine's shutdown.
 
 use crate::op_tracker::OpKind;
 use crate::state_machine::{Flow, Step, TaskMachine};
@@ -27,7 +28,8 @@ impl TaskMachine {
     /// `Shutdown` or `Remove`. Waits if that is not possible yet.
     pub(crate) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         match self.step {
-            // The listing shows whether there is a container to stop.
+            // The engine has now listed its containers. `adopt` selects the task's step from that
+            // listing, which shows whether there is a container to stop.
             Step::AwaitListing if ctx.engine_ready => self.adopt(ctx),
             Step::AwaitListing => return Flow::Wait,
             Step::Pull | Step::Create | Step::Prepared | Step::Start => {
@@ -133,12 +135,14 @@ impl TaskMachine {
         }
     }
 
+    /// Ends the drain early, because the task's open connections have closed.
     pub(crate) fn handle_drained(&mut self, _: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Drain { .. }) {
             self.step = Step::Stop;
         }
     }
 
+    /// Waits for the deregistration. At the `deadline`, starts the drain without it.
     pub(crate) fn step_deregister(
         &mut self,
         deadline: MonoTime,
@@ -235,7 +239,8 @@ impl TaskMachine {
     /// shut down, unless `has_exited_before_stop_signal` has ended its attempt before.
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
         match self.attempt.eviction.take() {
-            // The leader has moved the task while its machine's shutdown was stopping it.
+            // The machine's shutdown began this stop, but the leader has since requested a stop too
+            // (`should_stop`). The task therefore ends as an ordinary shutdown.
             Some(reason) if is_outage(&reason) && self.should_stop() => {
                 self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
             }

@@ -60,7 +60,8 @@ impl Lease {
             return true;
         }
 
-        // `optional_delay` returns its argument, or zero in the model checker.
+        // A majority can still accept, so a new election is not urgent. The term first lasts for
+        // one grant duration. `optional_delay` returns its argument, or zero in the model checker.
         let min_term = self.jitter.optional_delay(self.timing.grant_duration);
         let is_term_established = now >= leading.started_at + min_term;
         is_term_established && !leading.promised_higher.is_empty()
@@ -193,7 +194,8 @@ impl Lease {
             leading.committed = Some(voter_set.id);
             leading.log_at_commit = self.log.own.last;
 
-            // `fallback` holds the voters to restore if the lease expires before the next change.
+            // The change is committed. If it has raised the majority, keep the previous voters in
+            // `fallback`. The leader restores them if its lease expires before the next change.
             let previous = leading.change.take().and_then(|change| change.previous);
             leading.fallback = previous.filter(|previous| raises_majority(previous, voter_set));
 

@@ -138,8 +138,9 @@ impl Usage {
         }
     }
 
-    /// Returns the nodes and networks on which `tasks` need a block. The engine fixes a bridge's
-    /// block at creation, so a node needs it even for a task.
+    /// Returns the nodes and networks on which `tasks` need a block. Tasks do not take their
+    /// addresses from the block. But a task makes the engine create the network's bridge on its
+    /// node, and the bridge's block cannot be set afterwards.
     pub(super) fn blocks_for(&self, tasks: &[PlannedTask<'_>]) -> BTreeSet<(NodeId, ObjectId)> {
         let mut needed = BTreeSet::new();
         for planned in tasks.iter().filter(|planned| !planned.is_finished) {

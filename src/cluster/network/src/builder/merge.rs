@@ -71,9 +71,10 @@ impl TableBuilder {
     fn merge_address(&mut self, prefix: Ipv4Net) {
         let (mut address, owner) = self.winner(prefix).unzip();
 
-        // A service's claim is a virtual IP, whose backends are kept separately.
-        // `split` is the share of a canary release. `starting` has the starting tasks of a service
-        // without a ready one.
+        // If a service has won the address, it is a virtual IP. Its claim does not contain the
+        // backends, so they are filled in here. Two more entries depend on them: `split` is the
+        // traffic share of a canary release, and `starting` lists the starting tasks while none is
+        // ready. For any other address both stay `None`, which removes those entries.
         let mut split = None;
         let mut starting = None;
         if let Some(address) = &mut address
@@ -139,7 +140,9 @@ impl TableBuilder {
             .range((prefix, lowest_contributor)..)
             .take_while(|((other, _), _)| *other == prefix);
 
-        // Both lines select the first claim of the lowest rank. `contest` may also limit its DNS.
+        // Both lines select the same claim: the first one with the lowest rank. The first line
+        // finds its contributor. The second builds its entry, in which `contest` may restrict the
+        // names that the container can resolve.
         let ((_, owner), _) = claims.clone().min_by_key(|(_, claim)| claim.rank)?;
         let winner = claims.map(|(_, claim)| claim.clone()).reduce(contest)?;
         Some((winner.address, *owner))

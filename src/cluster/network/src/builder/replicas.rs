@@ -110,7 +110,9 @@ impl Replicas {
             }
         }
 
-        // Adding first keeps an unchanged best rank from disappearing in between.
+        // Add the new version (`true`) before removing the old one (`false`). The lists use only
+        // their best-ranked replicas. In the other order, a list could briefly switch to worse
+        // ones.
         if let Some(new) = &new {
             self.update_lists(new, true, names);
         }

@@ -115,10 +115,10 @@ impl ServiceReconciler<'_> {
             .filter_map(|task| self.tasks.status(task.id))
             .collect();
 
-        // `open_ports` is `None` for a task with a health check, and an empty set for one without a
-        // health check that has opened no port. An older agent does not probe the first kind at
-        // all, so `closed_ports` is empty too. Such a stable task serves at least one port, so a
-        // canary task that has opened none is worse.
+        // A stable task may report no ports at all: an older agent does not probe a task that has a
+        // health check, so `open_ports` is `None` and `closed_ports` is empty. Such a task is
+        // assumed to serve at least one port. A canary task that was probed and has opened no port
+        // (`open_ports` is an empty set) is therefore worse.
         let has_no_open_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
         let has_unprobed_stable_task = stable
             .iter()

@@ -217,8 +217,9 @@ impl ServiceReconciler<'_> {
             .any(|node| node.liveness == Liveness::Alive && !self.is_lost(node.id, soft_state))
     }
 
-    /// Makes the canary slots ordinary ones. The service then has too many slots, so it loses as
-    /// many outdated ones, and the rest is a rolling update.
+    /// Makes the canary slots ordinary ones. The service then has more slots than replicas, so one
+    /// outdated slot is removed for each canary slot. A rolling update replaces the remaining old
+    /// tasks.
     fn promote_canary(&mut self) {
         for id in self.tasks.live_ids_where(|task| task.is_canary) {
             self.clear_canary_flag(id);

@@ -67,7 +67,9 @@ impl ServiceReconciler<'_> {
             let current = &self.tasks[id];
             let cause = self.replacement_cause(spec, current, soft_state);
 
-            // The replacement is cancelled if other tasks leave an overloaded node first.
+            // The task's node may be unsuitable only because it is overloaded. If other tasks leave
+            // it first, this replacement is cancelled. `AwaitsCapacity` makes the leader visit the
+            // slot again when capacity is released.
             let is_unsuitable = matches!(cause, Some(ReplacementCause::NodeUnsuitable(_)));
             if is_unsuitable && tasks.successor.is_some() {
                 self.index.set(Mark::AwaitsCapacity, *slot, true);
@@ -104,6 +106,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
+    /// Returns the slot's place in the queues. Slots with fewer failed successors go first, and
+    /// among them those that are not serving.
     fn priority_of(&self, current: &Task) -> Priority {
         let revision = self.revision_for_new_tasks(current.slot);
         let failed_attempts = self

@@ -58,7 +58,9 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // A start or a rollout must be able to time out, which needs a task that waits for a node.
+        // Do not keep a task that has never run, or any task during a rollout or a canary release.
+        // These must be able to time out, and only a replacement that waits for a node has a
+        // placement timeout.
         let has_run = self.phase(task.id) >= TaskPhase::Running;
         if !has_run || self.is_rollout_active() || self.active_canary().is_some() {
             return false;

@@ -123,8 +123,9 @@ impl ServiceReconciler<'_> {
             return false;
         };
 
-        // The task waits for a restart. Both times are from the node's clock. In the first half of
-        // the delay, a stop still arrives in time.
+        // The task waits for a restart. `retry_at` and `since` are both from its node's clock, so
+        // their difference is the restart delay. A stop that is sent in the first half of that
+        // delay arrives before the restart. In the second half, the task may start first.
         let restart_delay = retry_at.since(status.since);
         let ended = soft_state.ended_since(id).unwrap_or(self.now.mono);
         self.now.mono.since(ended) >= restart_delay / 2

@@ -94,6 +94,11 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns what a committed grant means for its slot.
+    ///
+    /// - `Live`: the granted task holds the slot.
+    /// - `AwaitsRecord`: the task may be running, but the record of its placement has not arrived.
+    /// - `Spent`: the task is stopped or lost, and the restart policy forbids another one.
+    /// - `Replaceable`: the task is stopped or lost, and another task may get a grant for the slot.
     pub(crate) fn grant_state(&self, grant: &StartGrant, soft_state: &SoftState) -> GrantState {
         match self.granted_task(grant) {
             Some(task) if task.desired.is_live() => GrantState::Live,
@@ -129,7 +134,8 @@ impl ServiceReconciler<'_> {
         if let Some(grant) = run.grant_of(task.slot) {
             let is_replaceable = self.grant_state(grant, soft_state) == GrantState::Replaceable;
 
-            // A live task is replaceable if the record of its placement was lost with its node.
+            // This task has the slot's grant. Its grant is `Replaceable` only if this leader lacks
+            // the record that placed the task on the grant's node, and that node is lost.
             if grant.task == task.id {
                 return is_replaceable.then_some("its node is down");
             }
@@ -138,7 +144,7 @@ impl ServiceReconciler<'_> {
             }
         }
 
-        // A global job runs on the nodes that are there.
+        // A global job does not wait for a lost node, and its task cannot move to another one.
         let is_global = matches!(task.slot, Slot::Node(_));
         (is_global && self.is_on_lost_node(task, soft_state)).then_some("its node is down")
     }

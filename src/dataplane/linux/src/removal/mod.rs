@@ -299,7 +299,9 @@ fn deletable_entries<'a, B: Ord>(
             continue;
         }
 
-        // While connections still arrive, a new one may have replaced this entry since the dump.
+        // Keep the entry while new connections may still arrive: another node may route to the
+        // task, and a connection to its address has just finished. A new connection may have
+        // replaced this entry since the dump, and the deletion would then break it.
         if still_routed.contains(&backend) && recently_used.contains(entry.backend_addr.ip()) {
             continue;
         }

@@ -30,6 +30,9 @@ pub(super) enum Opened {
 
 impl Edge {
     /// Performs everything that precedes the first request, and completes `info`.
+    ///
+    /// `entrance` is how the connection has arrived: on this node's HTTP or HTTPS port, or relayed
+    /// by a worker. `admission` is its entry in the edge's list of connections.
     pub(super) async fn open(
         &self,
         entrance: Entrance,
@@ -40,7 +43,9 @@ impl Edge {
         let settings = self.context.routing.table().edge.clone();
         let is_trusted_proxy = identify_client(entrance, &mut stream, info, &settings).await?;
 
-        // A trusted proxy has the connections of many clients, so it has no limit per address.
+        // A trusted proxy has the connections of many clients, so it has no limit per address. This
+        // tests the address again, because `is_trusted_proxy` only means that the HTTP forwarding
+        // headers count. After a PROXY header, `remote_addr` is the client's own address.
         let client_ip = info.remote_addr.ip();
         if !settings.is_trusted_proxy(client_ip) {
             let is_within_limit = admission.count_source(client_ip);

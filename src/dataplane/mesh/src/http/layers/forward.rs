@@ -5,6 +5,18 @@
 //! the retry layer can decide whether to try again.
 //!
 //! The `Exchange` is the client's request, and a `Dispatch` is one attempt to send it to a replica.
+//! The code uses these parts of them:
+//!
+//! - An *end* is a handle that tracks how one connection closes. `exchange.client.end` records
+//!   whether the client has sent its FIN. `pooled.end()` belongs to the connection to the replica.
+//!   Only HTTP/1.1 has one, because several requests share an HTTP/2 connection.
+//! - `attach` links the two ends for one request, so that the replica receives the client's FIN
+//!   after the request. `detach` removes that link.
+//! - `leases` lists the HTTP/2 connections to replicas that are reserved for this client
+//!   connection. Its concurrent requests share them.
+//! - `usage` records the request's memory and the progress of its upload. It is `None` unless the
+//!   port's memory budget has admitted the request.
+//! - `dispatch.connection` is not a socket. It counts the request as open on the replica.
 
 use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure, ResponseHead};
 use crate::http::headers::authenticates_connection;
@@ -36,11 +48,13 @@ impl Service<Dispatch<'_>> for Forward {
         dispatch.connection.set_blocks_drain(true);
         let mut pooled = connect(dispatch, exchange).await?;
 
-        // The replica's node now tracks this request and delays the replica's stop until the
-        // response is complete. The route table update no longer needs to wait for it.
+        // The guard keeps this node from confirming a newer route table, which could let the
+        // replica stop before the connection exists. From now on, the replica's node tracks the
+        // request and delays the stop until the response is complete.
         drop(dispatch.connect_guard.take());
 
         let head = &exchange.head;
+        // NTLM and Negotiate log in the whole connection, so no other request may reuse it.
         pooled.is_single_use = authenticates_connection(&head.headers);
         let request = dispatch
             .body
@@ -50,6 +64,7 @@ impl Service<Dispatch<'_>> for Forward {
             end.attach(exchange.client.end.clone(), pooled.all_sent());
         }
 
+        // Wait for the response. The wait does not time out while the client is still uploading.
         let attempt = &mut dispatch.attempt;
         let is_upload_alive = || {
             exchange
@@ -61,13 +76,15 @@ impl Service<Dispatch<'_>> for Forward {
             result = await_response(pooled.sender.send(request), attempt, is_upload_alive) => {
                 result
             }
-            // A tunnel is slow to detect a dead node, so also watch the membership state.
+            // A tunnel is slow to detect a dead node, so also watch the membership state. Only a
+            // request that may be sent again (a replayable one) gives up early for that reason.
             () = routing.wait_for_node_down(&dispatch.backend), if is_replayable => {
                 close_idle_connections(dispatch, exchange);
                 return Err(Failure::NodeDown);
             }
         };
 
+        // The outer error is the timeout, and the inner one is a failure of the connection.
         match result {
             Ok(Ok(response)) if has_undecodable_body(&response) => Err(Failure::UndecodableBody),
             Ok(Ok(response)) => {
@@ -129,8 +146,9 @@ fn handle_send_error(
         return Failure::Upload(error);
     }
 
-    // `detach` returns false if the replica has been sent a FIN. If that was the client's, the
-    // replica has only reacted to it.
+    // `detach` unlinks the client, and returns false if the proxy has already sent a FIN to the
+    // replica. If that FIN came from the client, the replica may have closed the connection in
+    // response, which is not its fault.
     let has_passed_fin = match pooled.end() {
         Some(end) => !end.detach(),
         None => false,
@@ -138,12 +156,14 @@ fn handle_send_error(
     if has_passed_fin && exchange.client.end.has_sent_fin() {
         return Failure::Broken(BreakCause::ClientClosed, error.into_error());
     }
+    // Servers close the connection of a slow client, so this is not the replica's fault either.
     if upload == UploadStatus::AwaitingClient {
         return Failure::Broken(BreakCause::SlowUpload, error.into_error());
     }
 
     close_idle_connections(dispatch, exchange);
 
+    // hyper returns the request if it has sent no part of it. Sending it again is then always safe.
     let can_resend = match error.take_message() {
         Some(unsent) => {
             dispatch.body.restore(unsent.into_body());
@@ -153,8 +173,9 @@ fn handle_send_error(
         None => !error.error().is_parse() && dispatch.body.is_replayable(),
     };
 
-    // A reused connection may be *stale*: the replica closed it while it was idle. Only a limited
-    // number of those are excused for one request.
+    // A reused connection may be *stale*: the replica closed it while it was idle. That is not a
+    // fault of the replica, unless this request has already met too many stale connections.
+    // `excuses_stale_connection` is then false.
     let cause = if !can_resend {
         BreakCause::ReplicaFailedMidRequest
     } else if pooled.is_reused && dispatch.excuses_stale_connection {
@@ -171,7 +192,8 @@ fn close_idle_connections(dispatch: &Dispatch<'_>, exchange: &Exchange<'_>) {
     pool.evict(dispatch.frontend, dispatch.backend.task);
 }
 
-/// Records how much of `response` the agent holds if the client does not read it.
+/// Records the *read-ahead*: how many bytes of `response` can pile up in this node's buffers if the
+/// client does not read. A known body length limits it, except after a protocol upgrade.
 fn record_read_ahead(
     dispatch: &Dispatch<'_>,
     exchange: &Exchange<'_>,

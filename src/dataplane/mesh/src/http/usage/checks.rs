@@ -29,11 +29,11 @@ impl ConnectionState {
             }
         }
 
-        // `without_stall` drops the time without progress, and keeps only the slow time.
+        // `after_fin` tracks the response once the client has sent its FIN.
         if let Some(progress) = &mut self.after_fin {
             findings.is_waiting = true;
-            // A client may wait for its response after its FIN, so this times out only under
-            // pressure.
+            // A client may still wait for its response after its FIN. `without_stall` removes the
+            // timeout for a transfer that moves nothing, so this times out only under pressure.
             let delay = progress.observe(now).without_stall();
             if delay.has_timed_out(pressure) {
                 findings.eviction = Some("the client has closed its side, and gets no response");

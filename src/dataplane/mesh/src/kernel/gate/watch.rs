@@ -37,8 +37,9 @@ enum Reading {
 }
 
 impl FirewallWatch {
-    /// Reads the firewall if it may have changed. Changes of iptables-legacy are found only with
-    /// `checks_legacy`.
+    /// Reads the firewall if it may have changed. `generation` is the kernel's current counter, or
+    /// `None` if it is unknown. Changes of iptables-legacy do not raise that counter. With
+    /// `checks_legacy`, a machine that uses iptables-legacy is therefore read in any case.
     ///
     /// # Errors
     /// Fails if the firewall cannot be read. The last reading then stays in effect. Without one,

@@ -16,9 +16,9 @@ pub type HostPort = (Port, Ipv4Addr);
 const TCP_LISTEN: &str = "0A";
 const UDP_UNCONNECTED: &str = "07";
 
-/// Returns the ports inside `ranges` on which a program on this machine listens. They are unrelated
-/// to ports that are published in host mode. For a single port, the listener's failure to bind
-/// shows the same.
+/// Returns the ports inside `ranges` on which a program on this machine listens. Here, "host" means
+/// this machine, and not the host mode of published ports. A single published port needs no such
+/// lookup, because the mesh fails to bind it if another program has it.
 pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<HostPort> {
     let mut ports = BTreeSet::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
