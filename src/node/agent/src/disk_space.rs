@@ -131,8 +131,11 @@ async fn clean_up(
     }
 }
 
-/// Removes unused images. If `root` is still short of space then, also removes those of old
-/// revisions. Without a `root`, the disk has space, and only expired copies are removed.
+/// Removes the images that are not in use. `root` is `Some` if the disk is short of space. If it
+/// still is afterwards, this also removes the images of old revisions, except the *essential* ones,
+/// which allow a rollback by one revision.
+///
+/// With `None`, the disk has space, and only expired copies are removed.
 async fn remove_images(
     engine: &DockerEngine,
     agent: &AgentHandle,

@@ -90,7 +90,8 @@ pub async fn run(agent: AgentHandle, clock: Clock, data_dir: PathBuf) {
             .filter_map(|link| link.problem.borrow().clone());
         problems.set(ConditionKind::AlertsUndelivered, failures);
 
-        // Alerts depend on the time, so the next evaluation follows the subscription's pause.
+        // Alerts also change as time passes. A deadline of now requests the next evaluation even
+        // without a change. This is no busy loop, because `work.next` pauses between two results.
         deadline = Some(Instant::now());
     }
 }
@@ -207,7 +208,8 @@ impl ReceiverTask {
             return Ok(());
         };
 
-        // Only the other receivers can get the news that this one fails.
+        // An alert about this receiver's own failure cannot reach it. Only the other receivers get
+        // that alert.
         alerts.retain(|alert| alert.key.subject != Subject::receiver(&self.name));
 
         let mut incidents = receiver.incidents.clone();
@@ -320,8 +322,9 @@ impl ReceiverTask {
 fn local_alerts_to_report(view: &AlertsView, incidents: &[Incident]) -> Vec<Alert> {
     let mut alerts = Vec::new();
     for Alert { key, message } in &view.local {
-        // Every node sees a lost quorum. The *first* node, which has the lowest id among the full
-        // nodes that it reaches, reports it. The node that has reported it also resolves it.
+        // Every node sees a lost quorum, but only the *first* node reports it: the one with the
+        // lowest id among the reachable nodes that can become the leader. A node that already has
+        // an incident for it (`is_own`) keeps the alert, so that the same node resolves it.
         let is_own = incidents.iter().any(|incident| incident.alert.key == *key);
         if key.name != NO_QUORUM || view.is_first_node || is_own {
             let message = format!("{message} (as seen from {})", view.hostname);

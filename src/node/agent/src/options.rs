@@ -316,8 +316,8 @@ pub(super) fn check_address_family(config: &AgentConfig) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the protocol versions that the agent announces. With `PEER_TEST_NEXT_PROTOCOL`, the lab
-/// makes an agent stand in for the next release.
+/// Returns the protocol versions that the agent announces. Tests of upgrades set
+/// `PEER_TEST_NEXT_PROTOCOL`, which makes this build announce the next release's version too.
 pub(super) fn protocol() -> VersionRange {
     let is_next_release = std::env::var_os("PEER_TEST_NEXT_PROTOCOL").is_some();
     VersionRange {

@@ -146,8 +146,9 @@ async fn join_with_retries(
             Err(error) => error,
         };
 
-        // A node that has responded is probably overloaded. One that never has may be overloaded
-        // or may not exist, so the other addresses come first.
+        // Decide whether to retry an unreachable node. One that has responded before is probably
+        // overloaded, and is retried. One that never has may not exist, so it is retried only after
+        // a timeout, and only if no other address is left.
         let has_responded = busy_since.is_some()
             || unavailable_since.is_some()
             || attempts.may_be_admitted.load(Ordering::Relaxed);

@@ -1,7 +1,11 @@
 //! Watcher of the standalone containers on cluster networks: those that belong to no task.
 //!
-//! It reports the node's *attachments*: those containers, and the networks that they use. A
-//! [`NetworkRequest`] or a [`NetworkClaim`] adds a network whose container does not run yet.
+//! It reports the node's *attachments*: those containers, and the networks that they use. Two
+//! guards add a network whose container does not run yet:
+//!
+//! - A *request* (`NetworkRequest`) reports the network as in use, which keeps its bridge.
+//! - A *claim* (`NetworkClaim`) reports that a container is starting on the network. The leader
+//!   then refuses to remove that network.
 //!
 //! The watcher is level-triggered: an event or a [`NetworkRequest`] triggers a scan of the engine,
 //! and the result is reported if it has changed. Nothing is reported while the engine is
@@ -117,9 +121,9 @@ impl Watcher {
             let changed = tokio::select! {
                 () = rescan.as_mut() => BTreeSet::new(),
                 _ = requests.changed() => BTreeSet::new(),
-                // A claim marks a network on which a container is starting. The report that ends it
-                // must have that container, whose event may be late. The cached inspections are
-                // therefore dropped.
+                // When a claim ends, the same report must list the container that has started. That
+                // container's event may arrive later, so drop the cached inspections and let the
+                // scan inspect again.
                 _ = claims.changed() => {
                     self.containers.clear();
                     BTreeSet::new()

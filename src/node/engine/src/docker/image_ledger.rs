@@ -93,7 +93,8 @@ pub(super) fn is_tag_of_copy(name: &str) -> bool {
 }
 
 impl ImageLedger {
-    /// Returns whether `name` is a tag of an image that this agent did not download under that tag.
+    /// Returns whether the tag `name` belongs to a user: one of the `present` images has that tag,
+    /// but the ledger does not list the tag for that image.
     fn is_foreign_tag(&self, name: &str, present: &ImageNames) -> bool {
         present.iter().any(|(id, tags)| {
             tags.iter()
@@ -122,7 +123,9 @@ impl ImageLedger {
             return;
         };
 
-        // A user has removed these images, and may download them again.
+        // Drop the entries of the images that the engine lacked before this download. A user has
+        // removed them, and would own them after pulling them again. An entry that was used since
+        // the download began stays, because a concurrent download may have added it.
         self.images
             .retain(|id, image| before.contains_key(id) || image.last_used >= download.started);
         self.is_dirty = true;

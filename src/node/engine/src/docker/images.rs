@@ -115,6 +115,8 @@ impl DockerEngine {
         let uses_containerd = uses_containerd_store(&info);
 
         let details = ImageDetails {
+            // Other nodes verify an archive against this id, which must be the digest of the
+            // image's config. The containerd store uses another digest as the id.
             id: image.id.clone().filter(|_| !uses_containerd),
             size: u64::try_from(image.size.unwrap_or(0)).unwrap_or(0),
             os: image.os.unwrap_or_default(),
@@ -242,7 +244,9 @@ impl DockerEngine {
             return Ok(());
         }
 
-        // With its tag, the alias selects only the original. Without it, it selects a copy.
+        // No node has the tag itself, so request a copy. An alias has the form `NAME:TAG@DIGEST`,
+        // and a node responds to it only with the original. It responds to `NAME@DIGEST` with its
+        // copy.
         let copy = ImageRef::parse(&alias).without_tag().to_string();
         self.fetch_from_peers(image, &copy).await
     }

@@ -263,7 +263,8 @@ fn is_broken(link: &Link, history: &LinkHistory, kernel: &KernelState) -> bool {
         return link.is_on_cluster_network;
     }
 
-    // A missing answer counts only after an earlier answer, or if a device is missing.
+    // Silence alone proves nothing about an address that has never answered ARP. It counts only if
+    // the address has answered before, or if the container also lacks a device.
     let lacks_device = kernel.devices.get(&link.container) == Some(&Devices::Absent);
     let should_answer = history.has_answered || lacks_device;
     should_answer && kernel.answers(link.address) == Some(false)

@@ -35,9 +35,10 @@ impl DockerEngine {
         self.release_content(owner, plan).await;
 
         if created.is_err() {
-            // The failed attempt may have created bridges. Request each one and drop the request at
-            // once. The request expires a few seconds later, and the bridge is then removed unless
-            // a retry has used it.
+            // The failed attempt may have created bridges that no container uses. A
+            // `NetworkRequest` keeps a bridge until a few seconds after the request is dropped.
+            // Dropping one at once thus schedules the bridge's removal, and leaves time for a retry
+            // to use it.
             for network in &plan.networks {
                 if network.overlay.is_some() {
                     drop(NetworkRequest::new(self.clone(), network.id));

@@ -43,6 +43,7 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 pub(super) struct PullCache {
     /// The key is the image and the credentials.
     images: StdMutex<BTreeMap<(String, Option<String>), ResolvedAt>>,
+    /// Limits the concurrent downloads, from registries and from other nodes.
     fetches: Semaphore,
     /// The time of the last progress message of any pull. The engine limits concurrent layer
     /// downloads and sends no messages for queued ones.
@@ -249,8 +250,9 @@ impl DockerEngine {
 
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
-                // The engine may have queued this pull behind others that are making progress. That
-                // extends every wait except the short one for a first response.
+                // The engine may have queued this pull behind others, so keep waiting while any
+                // pull makes progress. The exception is the wait for a first response when a local
+                // image exists. That is the only timeout shorter than `timeouts.progress`.
                 let is_short_first_wait = current_timeout < timeouts.progress;
                 let last_progress = *self.inner.pulls.last_progress();
                 let has_any_progress =

@@ -194,7 +194,9 @@ impl Entries {
         None
     }
 
-    /// Returns the volumes whose replacement was interrupted under a binding that has since ended.
+    /// Returns the volumes whose replacement is incomplete, and whose binding has been *released*:
+    /// the ledger has a record from a binding, but that binding is not among the current
+    /// `bindings`.
     pub fn released_replacements(&self, bindings: &[VolumeBinding]) -> Vec<String> {
         let mut names = Vec::new();
         for (name, copy) in &self.incomplete {

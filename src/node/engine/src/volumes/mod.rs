@@ -321,7 +321,8 @@ impl Volumes {
             self.remove_from_engine(&volume).await?;
         }
 
-        // The entry of a replacement stays, so that no task starts without the data.
+        // An ordinary incomplete copy is gone now, so its entry in the ledger goes too. If the copy
+        // was replacing a volume, the entry stays, so that no task starts without the data.
         let mut ledger = self.ledger.lock().await;
         let copy = ledger.entries.incomplete.get(name);
         if copy.is_some_and(|copy| copy.replaced.is_none()) {

@@ -43,8 +43,9 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long it may take to start or to stop. That includes the pull of its image.
 const TASK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// How long the load waits for a listening port if the image exposes one, and otherwise.
+/// How long the load waits for the instance to listen, if its image exposes a port.
 const EXPOSED_PORT_WAIT: Duration = Duration::from_secs(5 * 60);
+/// The same wait if the image exposes no port.
 const UNKNOWN_PORT_WAIT: Duration = Duration::from_secs(15);
 /// The exit code of a process that SIGKILL has ended.
 const KILLED: i64 = 137;

@@ -34,8 +34,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// The interval between the checks of restic's version while it is unusable, and otherwise.
+/// The interval between the checks of restic's version while restic is missing or unusable.
 const MISSING_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// The same interval while restic is usable.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The interval between the attempts to report an outcome.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -151,7 +152,8 @@ async fn watch_version(agent: &AgentHandle) -> Result<(), RequestError> {
             continue;
         }
 
-        // A check starts a process, so a changed operation does not cause one.
+        // `work.next` also returns when an operation changes. A check starts a process, so skip it
+        // until it is due.
         if check_at.is_some_and(|at| Instant::now() < at) {
             continue;
         }

@@ -229,7 +229,8 @@ impl<'a> OperationRun<'a> {
         Ok(batches)
     }
 
-    /// Adds one snapshot of each target to the outcome. Of a dump and an archive, it is the dump.
+    /// Adds one snapshot of each target to the outcome. If a target has both a dump and an archive,
+    /// this takes the dump, because `confirmed` lists the dumps first.
     fn record_snapshots(&mut self, job: &BackupJob, confirmed: &[Confirmed]) {
         for target in &job.targets {
             let mut snapshots = confirmed.iter();

@@ -1,8 +1,12 @@
 //! Check that the machine's firewall admits clients to the published ports, and to those of the
 //! *edge*, the node's HTTP proxy for routes.
 //!
-//! A port that the kernel forwards obeys only a *managed* firewall: ufw or firewalld. With another
-//! one, it is checked only for its local replicas, whose connections the agent proxies.
+//! Either the agent *proxies* a published port through its own socket, or the kernel *forwards* it.
+//! A proxied port obeys any firewall. A forwarded port obeys only a *managed* one: ufw or
+//! firewalld.
+//!
+//! The agent also proxies the connections that a replica on this node opens to its own forwarded
+//! port. Those are therefore checked with any firewall.
 
 use super::firewall;
 use peer_api_types::{Check, Finding, ForwardingPath};
@@ -168,7 +172,9 @@ fn check_port(firewall: &Firewall, port: Port, last: Option<u16>) -> Option<Find
 }
 
 fn check_host_mode_port(firewall: &Firewall, port: Port, mesh: &MeshView) -> Option<Finding> {
-    // The firewall denies the port. Only the kernel data plane enforces that for a host-mode port.
+    // `check_port` returns a finding if the firewall's rules deny the port. With the kernel data
+    // plane, the port is then really closed. Otherwise the engine forwards it in spite of the
+    // rules, and the finding below reports that.
     let closed = check_port(firewall, port, None)?;
     if ForwardingPath::from(mesh.plane) == ForwardingPath::Kernel {
         return Some(closed);

@@ -8,6 +8,10 @@
 //! and otherwise from a full node.
 //!
 //! A *full node* is Swarm's manager, and is trusted.
+//!
+//! Every fetched reference has a digest. An image with only a tag is fetched under its *tag alias*,
+//! whose digest is derived from the name and the tag. Such an image can be rebuilt, so
+//! `copied_tags` remembers which image each alias meant when this node copied it.
 
 mod read;
 mod sources;
@@ -209,6 +213,7 @@ impl Fetch<'_> {
                 // Only a full node may keep the fetch waiting. A worker could otherwise delay the
                 // failure of every pull.
                 Response::Busy if peer.is_full => result.should_retry = true,
+                // A denial or a busy worker causes a retry only in the first seconds.
                 Response::Busy | Response::Denied if started.elapsed() < DENIAL_GRACE => {
                     result.should_retry = true
                 }

@@ -223,15 +223,16 @@ fn select_node(
     findings: Findings,
     eligible: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
-    // The constraints settle which data is meant. The same path on a machine that they exclude is
-    // another directory, but a volume's name means the same data everywhere.
+    // Prefer the data on the `eligible` nodes, on which the task may run. If they have none, a
+    // named volume on another node counts, because its name means the same data everywhere. A host
+    // directory on another node does not: the same path there is unrelated.
     let mut holders = &findings.with_data & eligible;
     if holders.is_empty() && directory_of(&claim.name).is_none() {
         holders = findings.with_data;
     }
     let has_unreachable_node = !findings.unreachable.is_disjoint(eligible);
 
-    // A reader finds its data wherever it runs, or there is none yet.
+    // A reader needs no binding if no node has the data yet, or if every eligible node has it.
     if !claim.binds() && (holders.is_empty() || eligible.is_subset(&holders)) {
         return None;
     }

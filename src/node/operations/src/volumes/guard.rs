@@ -131,7 +131,9 @@ impl VolumeService {
             return Ok(loss);
         }
 
-        // The volume only referred to a host path or a device, whose data still exists.
+        // The missing volume only referred to a host path or a device, whose data still exists.
+        // This is a loss only if a task's mount lacks those options, because the engine would then
+        // create an empty volume in its place.
         let name = binding.name.clone();
         let would_be_empty = self
             .agent
@@ -158,8 +160,9 @@ impl VolumeService {
         }
     }
 
-    /// Removes the incomplete copies that no request is writing, if the disk is nearly full. This
-    /// node could otherwise take no task, and so not the repeated move that would replace them.
+    /// Removes the incomplete copies that no request is writing, if the disk is nearly full. A node
+    /// with a full disk takes no tasks. It therefore could not be the destination of the repeated
+    /// move that would replace those copies.
     async fn remove_abandoned_copies(&self) {
         for name in &self.volumes.begun_copies().await {
             // An operator may have put other files into a host directory since then.

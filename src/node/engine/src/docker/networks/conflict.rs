@@ -46,7 +46,9 @@ impl Conflict {
         has_router: bool,
     ) -> Option<Self> {
         if !existing.has_label_of(request, LABEL_NETWORK) {
-            // A node with a router has the engine to itself, so no other agent uses such a bridge.
+            // The existing network is not this cluster network's bridge. If it still has the label,
+            // an agent has created it. `overlay` is set only on a node with a router, which shares
+            // its engine with no other agent, so the bridge is from an earlier cluster.
             if network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK) {
                 return Some(Self::EarlierCluster);
             }

@@ -196,8 +196,11 @@ impl<'a> SnapshotPicker<'a> {
     }
 }
 
-/// Detects a schedule that has stored an empty volume since the loss of the data in `earlier`. An
-/// empty database can be nearly as large as a small one.
+/// Fails if `newest` may be the backup of an empty volume. After a loss of data, a service can
+/// start on an empty volume, which its schedule then backs up. `earlier` is the last snapshot of
+/// another series, and so from before the data was replaced.
+///
+/// Any decrease in size counts, because an empty database can be nearly as large as a small one.
 fn check_not_emptied(
     newest: &StoredSnapshot,
     earlier: &StoredSnapshot,

@@ -245,8 +245,8 @@ impl<'t> Copier<'t> {
             mut writer,
         } = destination.send(&*coordinator.nodes, request).await?;
 
-        // This completes only if the archive cannot be read. The destination's response reports
-        // every other outcome.
+        // `sending` completes only with the error of an unreadable archive. After a success it
+        // stays pending, so that the `select!` below waits for the destination's response.
         let sending = async {
             let sent = match route {
                 DataRoute::Direct(_) | DataRoute::Upload(None) => Ok(()),

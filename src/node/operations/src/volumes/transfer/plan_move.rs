@@ -71,8 +71,9 @@ impl Transfer {
             .chain([name])
             .collect();
 
-        // A volume that was removed and created again counts as lost. A new binding makes the node
-        // accept it, so the named volume needs one even if it is already bound to that node.
+        // A node reports a volume that was removed and created again as lost, until the volume has
+        // a new binding. If that has happened to the named volume, `recreated` has its name, and it
+        // is bound again although its node stays the same.
         let losses = losses(coordinator, &destination).await?;
         let recreated = (losses.get(name) == Some(&DataLoss::Replaced)).then_some(name);
 

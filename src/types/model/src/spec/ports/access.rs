@@ -178,7 +178,8 @@ fn can_reach(clients: &IpNet, local: &IpNet) -> bool {
         return false;
     }
 
-    // A network whose first address is a loopback address has no others.
+    // A network that starts with a loopback address consists only of loopback addresses. Those
+    // connect only to each other, so the other network must contain one too.
     if clients.addr().is_loopback() || local.addr().is_loopback() {
         return has_loopback(clients) && has_loopback(local);
     }
@@ -333,7 +334,8 @@ pub(crate) fn check_private_ports(
     Ok(host_port_addresses)
 }
 
-/// Refuses a label that restricts no port while a port is open. It was probably meant for that one.
+/// Refuses a label whose `listen` or `allow` matches no published port, if the service also has a
+/// port without restrictions. The label's key probably has a typo, which leaves that port open.
 fn check_unused_restrictions(spec: &ServiceSpec) -> Result<(), SpecError> {
     let mut ports = spec.ports.iter();
     let Some(open) = ports.find(|port| !spec.port_access(port).is_private()) else {

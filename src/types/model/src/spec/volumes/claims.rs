@@ -6,6 +6,10 @@
 //!
 //! That record is the volume's *binding*. With service labels, an operator can declare that a
 //! service *shares* its volumes with other writers, or is *stateless*: its data does not matter.
+//!
+//! A *slot* is the position of a replica, which its successive tasks share. A mount's source can
+//! have a template. It is then *per slot* if each slot gets its own name, or *per task* if the name
+//! differs for every task or node, and so identifies no lasting data.
 
 use super::UNBOUND_LABEL;
 use super::storage::Storage;
@@ -149,8 +153,10 @@ impl ServiceSpec {
             return Some(self.access_of_one_slot());
         }
 
-        // Several slots write to this mount. The tasks of a job do so by design. An owned job has
-        // `UNBOUND_LABEL` here, and follows the rule of its owner.
+        // Several slots write to this mount. It is claimed only if they are meant to share it: the
+        // service shares its volumes, or is an ordinary job. `UNBOUND_LABEL` marks an owned job
+        // whose owner has several slots. Like that owner, it has the claim only if it shares its
+        // volumes.
         let is_ordinary_job = self.mode.is_job() && self.flag_label(UNBOUND_LABEL).is_none();
         (self.shares_volumes() || is_ordinary_job).then_some(VolumeAccess::Shared)
     }

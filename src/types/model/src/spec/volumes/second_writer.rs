@@ -1,6 +1,11 @@
 //! Comparison of two services that write to one bound volume.
 //!
-//! A volume is *bound* once a record names the node with its data.
+//! A volume is *bound* once a record names the node with its data. There are two checks:
+//!
+//! - `second_writer` finds any such volume to which both services write. That may be intended.
+//! - `conflicting_volume` is narrower. Both services must also run the same program on the volume.
+//!   Within one stack, they must have the same *role* too: equal environment, hostname, secrets,
+//!   configs, ports, routes and constraints.
 
 use crate::ids::PublicId;
 use crate::images::ImageRef;
@@ -50,8 +55,9 @@ impl ServiceSpec {
     /// Returns a bound volume on which this service must not run beside `other`. Both specs must
     /// have their environment, and not a placeholder.
     ///
-    /// A stack may run one program several times on a volume, for example in different roles. Two
-    /// of its services that do not differ in such a way are one service before and after a rename.
+    /// A stack may run one program on a volume in different roles, such as a server and a worker,
+    /// which is no conflict. Two of its services with the same role are taken for one service
+    /// before and after a rename, and do conflict.
     pub fn conflicting_volume(&self, other: &ServiceSpec) -> Option<String> {
         let writer = self.second_writer(other)?;
         if !writer.is_same_program {

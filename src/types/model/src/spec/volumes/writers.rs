@@ -4,6 +4,9 @@
 //!
 //! A *claim* is a task's use of a local volume, which is *exclusive* if no other task of the
 //! service may write to it. A *binding* records the node that has such a volume.
+//!
+//! A *slot* is the position of a replica. With a template, a mount's source can differ for each
+//! slot (`is_per_slot`), or for each task or node (`is_per_task`).
 
 use super::storage::Storage;
 use super::{SHARED_LABEL, STATELESS_LABEL, VolumeClaim};
@@ -56,8 +59,11 @@ fn check_flag(field: String, value: Option<&str>) -> Result<(), SpecError> {
 }
 
 impl ServiceSpec {
-    /// Refuses several replicas that write to one name. They would either corrupt a database, or
-    /// each see other data. A service may keep what one of its `earlier` specs had.
+    /// Refuses several replicas that write to the same volume name or host path. On one node they
+    /// would corrupt a database, and on different nodes each would see different data.
+    ///
+    /// A source is exempt if one of the service's `earlier` specs already had at least as many
+    /// replicas that wrote to it.
     pub fn check_replicas(&self, earlier: &[&ServiceSpec]) -> Result<(), SpecError> {
         let Mode::Replicated(replicas @ 2..) = self.mode else {
             return Ok(());

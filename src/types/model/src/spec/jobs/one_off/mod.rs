@@ -160,7 +160,8 @@ impl OneOff {
             mounts.retain(|mount| !holds_data(mount));
         }
 
-        // The job has another id, which would select another volume.
+        // The job has its own service id, so a template with that id would select another volume
+        // than the owner's. Expand such a template now, with the owner's id.
         for mount in items_mut(container, "/Mounts") {
             let source = mount["Source"].as_str().unwrap_or_default();
             if source.contains(".Service.ID")
@@ -217,8 +218,9 @@ fn job_labels(owner: &ServiceSpec) -> Value {
     let mut labels = owner.labels.clone();
     labels.retain(|key, _| !key.starts_with("peer.") || INHERITED_LABELS.contains(&key.as_str()));
 
-    // With a single task, the job would bind each volume to its node. This label makes it bind only
-    // the volumes that its owner binds.
+    // A service with a single task *binds* each volume that it writes to: the cluster records the
+    // volume's node, and keeps the tasks there. The job has a single task, but its owner has
+    // several. This label makes the job bind only the volumes that its owner binds.
     if !owner.has_one_slot() {
         labels.insert(UNBOUND_LABEL.to_owned(), "true".to_owned());
     }
