@@ -367,7 +367,8 @@ impl Log {
         self.client.cancel(token);
     }
 
-    /// Returns true if this node is elected, and has applied an entry of its term.
+    /// Returns true if this node is elected, and has applied an entry of its term. Only then has it
+    /// applied everything that earlier leaders committed.
     pub fn is_leading(&self) -> bool {
         self.leader
             .as_ref()

@@ -303,6 +303,7 @@ impl Planner {
         let writes = addresses::allocate(
             &mut self.allocator.clone(),
             cluster,
+            // No list of changed records, so the allocator visits everything.
             None,
             &mut plan.changes,
             now.wall,

@@ -2,6 +2,14 @@
 //!
 //! A backup has no active release. It lacks the tasks and the hooks that such a release waits for,
 //! so a restored cluster could not continue it.
+//!
+//! A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
+//! *step* for each service. Its *manifest* is the desired state of the stack, which the client has
+//! derived from the Compose files. The release is *active* while it waits or runs. A stack with a
+//! *lifetime* is removed when that expires.
+//!
+//! The type `Sealed` normally holds encrypted bytes, and to *open* a value is to decrypt it. A
+//! backup reuses the record types, so its `Sealed` fields hold plaintext.
 
 use super::draft::{decode_manifest, split_section};
 use super::history::History;
@@ -92,7 +100,8 @@ fn open_release(stored: &Release, cluster: &ClusterState) -> Result<BackupReleas
     })
 }
 
-/// Returns the plaintext of the variables. It keeps the type of their field.
+/// Returns the plaintext of the variables. It is wrapped in `Sealed` only so that it fits the
+/// record's field.
 fn open_variables(
     stack: &str,
     sealed: Option<&Sealed>,
@@ -136,7 +145,8 @@ fn interrupt(
         _ => Outcome::Failed,
     };
 
-    // Otherwise the stack would list values that none of its services has.
+    // No change of the release remains, so the stack gets its earlier variables back. It would
+    // otherwise list values that none of its services has.
     if !has_changes && let Some(earlier) = &release.earlier_variables {
         let has_values = parse_variables(earlier).is_some_and(|values| !values.is_empty());
         stack.variables = has_values.then(|| earlier.clone());

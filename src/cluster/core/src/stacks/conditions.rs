@@ -1,6 +1,10 @@
 //! The condition of a stack that runs a part of a release which has not succeeded.
 //!
 //! Each service of such a stack can be healthy, although the stack matches no version of its files.
+//!
+//! A *condition* is a problem that `peer status` shows. A *release* is one deploy or rollback of a
+//! stack, which the leader carries out. It has one *step* for each service. It is *overridden* if
+//! another command changes one of its services before it ends.
 
 use super::Deployed;
 use super::history::History;
@@ -18,7 +22,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for stack in cluster.store.stacks() {
         let history = History::of(&stack.name, &cluster.store);
 
-        // A later release that fails too, and is rolled back, repairs nothing.
+        // Search all releases since the last successful one, and not only the latest. The changes
+        // of an earlier failed release remain even if a later one was rolled back.
         let incomplete = history
             .newest_first()
             .take_while(|release| !release.has_succeeded())
@@ -62,7 +67,8 @@ impl<'a> Incomplete<'a> {
         (!remaining.is_empty()).then_some(Self { release, remaining })
     }
 
-    /// Iterates over the remaining changes that a rollback would undo. It keeps new services.
+    /// Iterates over the remaining changes that a rollback would undo. A rollback does not remove
+    /// the services that the release has created.
     fn updates(&self) -> impl Iterator<Item = &'a Step> {
         let steps = self.remaining.iter().copied();
         steps.filter(|step| !matches!(step.state, StepState::Created(_)))
@@ -90,7 +96,8 @@ impl<'a> Incomplete<'a> {
             others => format!("{first} and {others} more"),
         };
 
-        // A rollback has already left out the other updates, and would do so again.
+        // Suggest a rollback only for an update that no rollback has tried to undo yet. A repeated
+        // rollback would leave out the same services again.
         let can_roll_back = !self.release.cause.is_rollback()
             && self
                 .updates()

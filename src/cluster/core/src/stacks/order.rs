@@ -1,9 +1,14 @@
 //! The order in which a release writes its services.
 //!
+//! A *release* is one deploy or rollback of a stack, which the leader carries out. To *write* a
+//! service is to create or update it, and each write is one *step*. A service is *obsolete* if the
+//! stack's files no longer contain it, and to *prune* it is to remove it.
+//!
 //! A service comes after:
 //!
 //! - Its dependencies.
-//! - A service that must first release one of its ports, or drop the opposite of its redirect.
+//! - Its *predecessors*: the services that must first give up a port that it needs, or drop a
+//!   redirect that would form a loop with one of its own.
 //! - If possible, a service that takes over one of its HTTP routes, so that the host always has a
 //!   route. That service is the *taker* of the route, and the previous owner is the *giver*.
 //!
@@ -59,8 +64,9 @@ pub fn steps(transitions: &[Transition<'_>], pruned: &[&ServiceSpec]) -> Vec<Ste
         step.after = earlier(&(&related.predecessors | &related.takers));
         step.displaces = obstacles.in_way_of(transition.new);
 
-        // If services swap routes, the write of a giver leaves a route without a service until this
-        // one is written. A wait would prolong that.
+        // Normally, this service keeps its routes until their takers have a ready task. It does not
+        // wait if one of its own givers comes earlier, as when services swap routes: that giver's
+        // route has no service until this one is written.
         if earlier(&related.givers).is_empty() {
             step.route_takers = earlier(&related.takers_with_tasks);
         }
@@ -191,7 +197,9 @@ fn sort(transitions: &[Transition<'_>], relations: &[Relations]) -> Vec<usize> {
     let mut remaining = BTreeSet::from_iter(0..transitions.len());
     let mut order = Vec::new();
     while let Some(&first) = remaining.first() {
-        // Services that swap ports have no valid order. The validation then reports the conflict.
+        // Take the first service that waits for nothing, or else one that waits only for takers. If
+        // there is none, the services form a cycle, as when they swap ports. The first remaining
+        // one is then taken, and the validation reports the conflict.
         let mut free = required.free.iter().copied();
         let best = free.find(|index| preferred.free.contains(index));
         let next = best.or(required.free.first().copied()).unwrap_or(first);
@@ -204,9 +212,11 @@ fn sort(transitions: &[Transition<'_>], relations: &[Relations]) -> Vec<usize> {
     order
 }
 
-/// The services for which each service without a place in the order still waits.
+/// The state of a topological sort (Kahn's algorithm). A service has its *place* once it is in the
+/// resulting order. The vectors are indexed by the service's position.
 struct Waits {
-    /// The number of those services. `None` for a service that has its place.
+    /// How many services without a place each service still waits for. `None` for a service that
+    /// has its place.
     counts: Vec<Option<usize>>,
     /// The services that wait for each service.
     followers: Vec<Vec<usize>>,
@@ -251,7 +261,8 @@ impl Waits {
     }
 }
 
-/// The services that the files no longer contain, by what they would keep from other services.
+/// The obsolete services, indexed by the ports, addresses, volumes and redirects with which they
+/// could block another service. The values of the maps are positions in `specs`.
 pub struct Obstacles<'a> {
     specs: &'a [&'a ServiceSpec],
     resources: BTreeMap<String, Vec<usize>>,

@@ -1,8 +1,9 @@
 //! The rollback of the last change of a stack: each updated service returns to its earlier revision.
 //!
-//! A release records those revisions. A deploy that was no release, such as one by Docker's CLI,
-//! records nothing. Its services return to their previous revisions. If they have a *stamp*, which is
-//! the time of a deploy in a label, only those with the latest stamp do.
+//! A *release* is a deploy or a rollback that the leader carries out, and it records those
+//! revisions. This rollback, an *undo*, is a release too. A deploy that was no release, such as one
+//! by Docker's CLI, records nothing. Its services return to their previous revisions. If they have
+//! a *stamp*, which is the time of a deploy in a label, only those with the latest stamp do.
 
 use super::Deployed;
 use super::commands::{Accepted, Submitter};

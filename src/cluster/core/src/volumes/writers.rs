@@ -1,8 +1,18 @@
 //! Validation of a service that writes to the bound volume of another service.
 //!
-//! Different programs often work on the same files, and a stack may run one program in several
-//! roles. Both share the volume, as in Docker Compose. Any other second instance of a program on one
-//! directory is refused. So is a service that would get a second, empty volume of the same name.
+//! There are two checks. The first refuses a *split*: two services name one volume but run on
+//! different nodes, so one of them would get a second, empty volume of that name.
+//!
+//! The second check is for a *second writer*: two services write to the same data at once.
+//!
+//! - Different programs may do that, as in Docker Compose.
+//! - The *same program* is the same image in any version, with the same command, and with the
+//!   volume at the same path. A second instance of it can corrupt the data, and is refused.
+//! - The exception is two services of one stack that run the program in different *roles*: they
+//!   differ in their environment, hostname, secrets, configs, ports, routes or placement
+//!   constraints. They get only a warning.
+//!
+//! The label `SHARED_LABEL` on either service turns the second check off.
 //!
 //! A volume is *bound* if a record names the node that has its data. A service *claims* the volumes
 //! that it mounts. Two services are *kept apart* if their placement rules allow no common node.
@@ -20,8 +30,9 @@ use peer_scheduler::{NodeInfo, are_kept_apart};
 use peer_store::Store;
 use std::collections::BTreeMap;
 
-/// Checks the change of a service from `old` to `new` against every other service. Only a new
-/// second writer is reported: as an error, or as a warning if it runs the program in another role.
+/// Checks the change of a service from `old` to `new` against every other service. `old` is `None`
+/// for a new service. Only a problem that this change introduces is reported, so a service that
+/// already has one can still be updated.
 pub fn check_writers(
     new: &ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -90,6 +101,7 @@ fn check_second_writer(
     keyring: &Keyring,
     nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Result<Option<Warning>, RequestError> {
+    // `second_writer` finds a volume that both services write to, whatever programs they run.
     let Some(writer) = new.second_writer(other) else {
         return Ok(None);
     };
@@ -99,6 +111,7 @@ fn check_second_writer(
         return Ok(None);
     }
 
+    // The services already shared the volume in this way before the change.
     let was_reported = old.is_some_and(|old| {
         old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
     });
@@ -107,7 +120,9 @@ fn check_second_writer(
     }
 
     let name = &service.name;
-    // The comparison needs the other service's real environment, which is stored encrypted.
+    // `conflicting_volume` narrows `second_writer` to the case that is refused: the same program,
+    // unless it has different roles in one stack. Comparing the roles needs the other service's
+    // real environment, which is stored encrypted.
     let opened = spec_with_env(service, store, keyring);
     if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other)) {
         let reason = format!(
@@ -118,6 +133,8 @@ fn check_second_writer(
         return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
     }
 
+    // Two allowed cases remain. Different programs need no warning, but the same program in another
+    // role gets one.
     if !writer.is_same_program {
         return Ok(None);
     }
@@ -145,7 +162,9 @@ fn newly_split_volume(
         return Some(volume);
     };
 
-    // A service that already has the volume gets no second one. It waits for a move.
+    // The service already mounts the volume, so its tasks stay tied to the node with the data. If
+    // the new placement excludes that node, they wait until an operator runs `peer volume move`. No
+    // empty volume is created.
     if has_claim(old, &volume) {
         return None;
     }
@@ -163,7 +182,8 @@ fn split_volume(
 ) -> Option<String> {
     for (writer, other) in [(first, second), (second, first)] {
         // A plain claim has no template in its name, and its data is in the volume itself. It
-        // `binds` if its task must not start before the volume is bound.
+        // `binds` if the service writes data that matters to the volume. Each service takes the
+        // part of `writer` once, so a volume is skipped only if neither has such data in it.
         let claims = writer.plain_claims().into_iter().filter(VolumeClaim::binds);
         // `directory_of` recognizes the claims of host directories, which do not count.
         for claim in claims.filter(|claim| directory_of(&claim.name).is_none()) {
@@ -183,7 +203,8 @@ fn has_claim(spec: &ServiceSpec, volume: &str) -> bool {
     spec.plain_claims().iter().any(|claim| claim.name == volume)
 }
 
-/// Returns the spec that a service should run, with its environment instead of the placeholder.
+/// Returns the spec that a service should run, with its decrypted environment. The stored spec has
+/// only a placeholder there. Returns `None` if the spec is missing or cannot be read.
 fn spec_with_env(service: &Service, store: &Store, keyring: &Keyring) -> Option<ServiceSpec> {
     let revision = store.revision(service.id, service.current)?;
     let json = open_spec(revision, keyring).ok()?;

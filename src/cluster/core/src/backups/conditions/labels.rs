@@ -56,8 +56,9 @@ pub(super) fn misconfiguration(
         ));
     }
 
-    // A *plain claim* is a volume whose name has no template. It `binds` if the task needs it
-    // bound. The binding does not apply to a service that has separate data under that name.
+    // A *plain claim* is a volume whose name has no template. It `binds` if the service writes data
+    // that matters to it. The *binding* is the record that names the node of a volume. It does not
+    // apply to a service that has separate data under that name, so no backup covers that data.
     for claim in spec.plain_claims().iter().filter(|claim| claim.binds()) {
         let binding = store.volume(&claim.name);
         if binding.is_some_and(|binding| !binding.applies_to(service.id)) {

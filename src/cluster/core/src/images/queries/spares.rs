@@ -2,7 +2,8 @@
 //!
 //! A *holder* is a node that keeps an image without running it, so that the image survives the loss
 //! of another node. A *pushed* image is stored on the cluster's nodes instead of in a registry. A
-//! task is *live* if its desired state is `Ready` or `Running`.
+//! *worker* is a node that may only run tasks, and any other is a *full node*. A task is *live* if
+//! its desired state is `Ready` or `Running`.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::planning::node_infos;

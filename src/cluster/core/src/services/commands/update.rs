@@ -84,7 +84,8 @@ impl ServiceValidator<'_> {
             warnings.push(warning);
         }
 
-        // These are repeated, because `docker stack deploy` prints the warnings of updates only.
+        // The warnings about labels are repeated even if the old spec had them, because `docker
+        // stack deploy` prints the warnings of updates only.
         warnings.extend(about_labels);
         // This records a restriction if the update closes or limits a port. It needs the service's
         // old ports, so it comes before they are replaced.

@@ -138,7 +138,8 @@ impl<'a> ServiceSurvey<'a> {
             }
         }
 
-        // With two healthy tasks, a replacement is about to end.
+        // Only a slot with exactly one healthy task can be stuck on that task. With two, the
+        // successor is healthy too, and the replacement is about to end.
         if let [task] = healthy[..] {
             self.add_unreplaced_task(task, tasks);
         }

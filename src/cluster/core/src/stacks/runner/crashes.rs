@@ -2,6 +2,10 @@
 //!
 //! By default, the nodes restart the tasks of a new service indefinitely, so its verdict never
 //! reports a failure. A release therefore counts the failed attempts itself.
+//!
+//! A *release* is one deploy or rollback of a stack, which the leader carries out. A service's
+//! *verdict* is the leader's judgement of its rollout, such as converged or failed. An *attempt* is
+//! one run of a task's container.
 
 use crate::cluster::ClusterState;
 use crate::stacks::Deployed;
@@ -24,8 +28,8 @@ const UNHEALTHY: &str = "unhealthy container";
 /// The failures of one service's up-to-date tasks.
 #[derive(Default)]
 pub struct Crashes {
-    /// The task and the number of each failed attempt. `None` before the first observation, whose
-    /// failures precede the wait.
+    /// The failed attempts seen so far, as pairs of task and attempt number. `None` before the
+    /// first observation. The failures that it finds are from before the wait, and are not counted.
     known: Option<BTreeSet<(TaskId, u32)>>,
     replicas: BTreeMap<Slot, Replica>,
     /// The task that failed last, or else one that is not ready.

@@ -6,6 +6,15 @@
 //! - The writes of the earlier steps that [`crate::stacks::order`] has found.
 //! - The conditions in its `depends_on`. A rollback ignores them, because it starts nothing new.
 //! - A ready task of each service that takes over one of its routes.
+//!
+//! # Terms
+//!
+//! - A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
+//!   *step* for each service. To *write* the service is to create or update it.
+//! - A *detached* release ends after its writes, without waiting for the services to converge.
+//! - A `Watch` is what the release has observed of one step's service. Its `latest` is `None` until
+//!   that service is written.
+//! - A *verdict* is the leader's judgement of a rollout, such as converged or failed.
 
 use super::Watch;
 use super::crashes::REPEATED_CRASHES;
@@ -196,7 +205,8 @@ impl Gates {
                 continue;
             }
 
-            // As with `docker stack deploy`, a detached release of the short syntax does not wait.
+            // As with `docker stack deploy`, a detached release does not wait for a dependency in
+            // the short syntax of `depends_on`, which is a plain list of names.
             if !is_detached || dependency != Dependency::SHORT {
                 conditions.push((other, dependency));
             }
@@ -308,8 +318,9 @@ fn readiness(condition: Condition, watch: &Watch, latest: &Observation) -> Readi
     }
 }
 
-/// Returns why the wait for a dependency ends, although its verdict is no failure. If the service
-/// `limits_attempts` of its tasks, the verdict reports their failures.
+/// Returns a reason to stop waiting for a dependency whose verdict is not a failure, or `None` to
+/// keep waiting. `limits_attempts` is true if its restart policy has a maximum of attempts. The
+/// verdict then reports repeated crashes, so they are not counted here.
 fn hopeless(
     dependency: Dependency,
     watch: &Watch,

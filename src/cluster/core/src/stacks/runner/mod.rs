@@ -8,6 +8,17 @@
 //!
 //! A new leader starts with a new runner. It counts the crashes of tasks from zero, and continues
 //! the timeout from the release's last write.
+//!
+//! # Terms
+//!
+//! - A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
+//!   *step* for each service. To *write* the service is to create or update it. The *objects* are
+//!   the networks, secrets and configs.
+//! - A step's *gates* are the conditions that must hold before its write.
+//! - To *prune* is to remove the services that the stack's files no longer contain.
+//! - A *detached* release ends after its writes, without waiting for the services to converge.
+//! - A release is *overridden* if another command changes one of its services.
+//! - A *hook* is a job that must succeed before a service's new tasks start.
 
 mod crashes;
 mod gates;
@@ -31,7 +42,7 @@ use peer_model::stacks::{Cause, Failure, Outcome, Phase, Release, ReleaseId, Ste
 use peer_model::time::{MonoTime, Now};
 use std::time::Duration;
 
-/// The state of a running release that a new leader can do without.
+/// The in-memory state of a running release. It is not replicated, and a new leader rebuilds it.
 pub struct Runner {
     id: ReleaseId,
     phase: Phase,
@@ -57,7 +68,8 @@ struct Watch {
 /// What a round has decided.
 enum Decision {
     Continue,
-    /// The release has failed, and has the reasons.
+    /// The release has failed, and its `failures` list the reasons. It is rolled back if its
+    /// options request that, and otherwise ends.
     Fail,
     End(Outcome),
 }
@@ -132,7 +144,8 @@ impl Runner {
 
     /// Looks at all awaited services, and counts the time since the last round.
     fn observe_all(&mut self, writer: &Writer<'_>, round: Round<'_>) {
-        // A hook has its own timeout. A round follows each change, so the state has lasted.
+        // Time in a hook does not count, because a hook has its own timeout. Every change triggers
+        // a round, so the previous round's observations were true until now.
         let mut observed = self.watches.iter().filter_map(|it| it.latest.as_ref());
         if !observed.any(Observation::is_in_hook) {
             self.waited += round.now.mono.since(self.last_round);
@@ -460,7 +473,8 @@ fn record(
         Decision::End(outcome) => outcome,
     };
 
-    // A waiting release has been interpolated with the new variables, so they stay.
+    // An undone release also restores the stack's earlier variables, unless another release is
+    // waiting. The manifest of that one already contains the new values.
     let mut changes = Changes::new();
     let is_undone = release.has_reverted_services() || outcome == Outcome::Cancelled;
     if is_undone && round.successor.is_none() {

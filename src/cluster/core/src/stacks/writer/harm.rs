@@ -1,4 +1,8 @@
 //! The reasons why the rollback of a stack leaves out a service.
+//!
+//! A *revision* is one version of a service's spec. A service is *pruned* if a deploy has removed
+//! it because the stack's files lack it. A volume is *bound* if a record names the node with its
+//! data.
 
 use crate::cluster::ClusterState;
 use peer_model::record::RevisionId;
@@ -20,7 +24,8 @@ pub enum Harm {
 }
 
 impl Harm {
-    /// Returns the harm of giving `service` the spec `earlier`. `revision` has that spec, if one does.
+    /// Returns the harm of giving `service` the spec `earlier`. `revision` is the stored revision
+    /// with that spec, or `None` if there is none.
     pub fn of(
         service: &Service,
         earlier: &ServiceSpec,
@@ -36,7 +41,8 @@ impl Harm {
             return Some(Self::ResumesSchedule);
         }
 
-        // An image that a deploy builds is the user's own application.
+        // The rule for data applies only to images from elsewhere, such as a database. An image
+        // that a deploy builds is the user's own application, and may be rolled back.
         let has_new_image = current.task.container.image != earlier.task.container.image;
         let is_built = current.labels.contains_key(BUILT_LABEL);
         if has_new_image && !is_built && has_run_on_volume(service, cluster) {
@@ -64,12 +70,13 @@ fn is_suspended(spec: &ServiceSpec) -> bool {
     spec.schedule.as_ref().is_some_and(|it| it.is_suspended)
 }
 
-/// Returns true if a task that exits with 0 is not restarted. A server has completed nothing, even
-/// if it has such a restart policy.
+/// Returns true if the service does one piece of work and ends: a task that exits with 0 is not
+/// restarted. A service that publishes a port counts as a server, whatever its restart policy is.
 fn is_one_shot(spec: &ServiceSpec) -> bool {
     spec.task.restart.condition != RestartCondition::Any && spec.ports.is_empty()
 }
 
+/// Returns true if the return to `earlier` would run a job, or a completed one-shot task, again.
 fn repeats_work(
     service: &Service,
     earlier: &ServiceSpec,
@@ -88,7 +95,8 @@ fn repeats_work(
         return false;
     }
 
-    // The stored form is comparable with the specs of tasks.
+    // The comparisons use the spec of `revision` instead of `earlier`. Like the specs of tasks, it
+    // is in stored form, with a placeholder for the environment.
     let specs = &cluster.specs;
     let stored = revision.and_then(|revision| specs.get(revision));
     let current = specs.get(service.current);

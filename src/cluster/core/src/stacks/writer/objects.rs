@@ -1,6 +1,16 @@
 //! The writes of a release's networks, secrets and configs. They precede those of its services.
 //!
-//! New content of a secret or config is a new *version*, such as `key.v2`. See `versions.rs`.
+//! New content of a secret or config is a new *version*, such as `key.v2`. A *rotation* is a
+//! version that an operator has created with `peer secret update` or `peer config update`. It takes
+//! precedence over an unchanged file.
+//!
+//! A *release* is one deploy or rollback of a stack, which the leader carries out. Its *manifest*
+//! is the desired state of the stack, which the client has derived from the Compose files.
+//! `release.versions` has the selected version of each of the manifest's secrets and configs, in
+//! the same order. Its length therefore shows how many are done.
+//!
+//! An *entry* is one atomic write to the command log. When it is full, the next call continues. A
+//! `part` is a path in the Compose files, such as `networks.front`, for errors and warnings.
 
 use super::Writer;
 use super::versions::{ObjectName, Version};
@@ -32,7 +42,8 @@ impl Writer<'_> {
             return true;
         }
 
-        // A network that is removed later is not created again.
+        // Networks are created only before the first service is written. One that an operator
+        // removes after that is not created again.
         let has_written = |step: &peer_model::stacks::Step| !step.state.is_pending();
         let mut networks = manifest.networks.iter();
         !self.release.steps.iter().any(has_written) && networks.any(|it| self.is_missing(it))
@@ -177,8 +188,8 @@ impl Writer<'_> {
             return Some(newest.name.clone());
         }
 
-        // No release has recorded the file. If it has the value of an older version, that value may
-        // have been replaced because it has leaked.
+        // If no release has recorded a secret's file, and the file has the value of an older
+        // version, keep the newest version. The old value may have leaked, and must not return.
         let is_replaced_secret = kind == ObjectKind::Secret
             && earlier.is_none()
             && versions.iter().any(|it| self.has_content(kind, it, object));
@@ -197,7 +208,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Gives the version in use the labels of the file, and notes if it has other content.
+    /// Gives the version in use the labels of the file, and adds a note to the release if its
+    /// content differs from the file. That version is `selected`, or a later rotation.
     fn reuse(
         &mut self,
         object: &ManifestObject,
