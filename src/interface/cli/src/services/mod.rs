@@ -215,7 +215,13 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     }
 
     if !found.is_empty() {
-        tasks::print_tasks(&args.tasks, tasks::Owners::Services(&found), client, console).await?;
+        tasks::print_tasks(
+            &args.tasks,
+            tasks::Owners::Services(&found),
+            client,
+            console,
+        )
+        .await?;
     }
     for service in &found {
         list::print_notes(service, console);

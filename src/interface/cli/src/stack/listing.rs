@@ -98,7 +98,13 @@ pub async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result
     }
 
     let services = Vec::from_iter(services.into_values());
-    tasks::print_tasks(&args.tasks, tasks::Owners::Services(&services), client, console).await
+    tasks::print_tasks(
+        &args.tasks,
+        tasks::Owners::Services(&services),
+        client,
+        console,
+    )
+    .await
 }
 
 pub async fn services(
