@@ -11,7 +11,7 @@
 //!    are *too far ahead*, because their timestamp exceeds the local clock by more than the allowed
 //!    drift.
 //! 3. `merge_records` stores the rest, except for tombstones (deletion markers) that this node has
-//!    already *collected*, which means dropped for good.
+//!    already *collected*, which means dropped permanently.
 //! 4. The version vector advances, and everything is written to disk at once and acknowledged.
 
 mod reassembly;

@@ -1,6 +1,6 @@
 //! Validation of a received record, and the choice between two versions of a key.
 //!
-//! An invalid record is *rejected* for good. A record that cannot be accepted yet, for example
+//! An invalid record is *rejected* permanently. A record that cannot be accepted yet, for example
 //! because of its timestamp, is *refused*, and the sender sends it again later.
 //!
 //! Of two versions, the one from the higher leader term wins, and then the later one. The last

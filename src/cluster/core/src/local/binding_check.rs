@@ -8,7 +8,7 @@
 //! change.
 //!
 //! Restoring a machine reboots it. The first agent after each boot therefore waits for the barrier
-//! without a time limit. If the quorum is lost for good, `peer cluster recover` ends that wait. A
+//! without a time limit. If the quorum never returns, `peer cluster recover` ends that wait. A
 //! later agent of the same boot waits for at most [`BINDING_CHECK_TIMEOUT`], because a task must
 //! not depend on other nodes.
 

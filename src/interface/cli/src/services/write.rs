@@ -1,4 +1,4 @@
-//! What a command does after the agent has accepted its change of a service.
+//! The steps of a command after the agent has accepted its change of a service.
 
 use super::flags::WaitArgs;
 use crate::client::{Client, POLL_INTERVAL, fetch_service};

@@ -1,4 +1,4 @@
-//! What a container's own settings mean for the cluster network.
+//! The effect of a container's own settings on the cluster network.
 
 use super::Ipv4Net;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What an update of a service means for its *pre-start hook*: a list of *steps* that must succeed
+//! The effect of a service's update on its *pre-start hook*: a list of *steps* that must succeed
 //! before a revision's tasks start. Each step is one *run* of the hook's job.
 //!
 //! The request that selects a revision also queues the hook's runs, in the same entry. A hook

@@ -1,6 +1,6 @@
 //! A client's stream below TLS: a TCP connection, or a stream that another node relays.
 //!
-//! It can put back bytes that were read too early. It is reset when it is dropped, unless
+//! It can replay bytes that were read too early. It is reset when it is dropped, unless
 //! `close_gracefully` was called, so that truncated data never looks complete.
 
 use crate::copy::{close_gracefully, limit_unsent_bytes, reset_on_close};

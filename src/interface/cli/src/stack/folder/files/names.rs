@@ -1,4 +1,4 @@
-//! What the name of a local file or folder suggests about its content.
+//! Infers the content of a local file or folder from its name.
 
 use super::find_file;
 use std::path::Path;
