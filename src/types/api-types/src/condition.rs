@@ -332,10 +332,10 @@ string_enum! {
         /// A leader's clock was more than `limits::SCHEDULE_CLOCK_TOLERANCE` ahead, so the next
         /// runs count as recorded and do not start. Severity: error.
         ScheduleAhead = "schedule-ahead",
-        /// A slot's task has ended `health::CRASH_LOOP_EXITS` times in `health::FAILURE_WINDOW`. An
-        /// exit with 0 at least `health::LONG_RUN` after the previous exit does not count. It ends
-        /// once the task has run for twice the time between its last two exits, but for
-        /// `health::MIN_STABLE_RUN` to `health::MAX_STABLE_RUN`. Severity: error.
+        /// A slot's task has ended `failures::CRASH_LOOP_EXITS` times in `failures::FAILURE_WINDOW`.
+        /// An exit with 0 at least `failures::LONG_RUN` after the previous exit does not count. It
+        /// ends once the task has run for twice the time between its last two exits, but for
+        /// `failures::MIN_STABLE_RUN` to `failures::MAX_STABLE_RUN`. Severity: error.
         CrashLoop = "crash-loop",
         /// A slot has no ready task. It is a warning during a download or the copy of a volume,
         /// while the slot waits for a hook or a command, and for a global service that no node
@@ -375,7 +375,7 @@ string_enum! {
         /// fail. It is a warning if the update has skipped their node. Severity: error or warning.
         TasksOutdated = "tasks-outdated",
         /// An update was rolled back automatically, or a stack's service was rolled back after a
-        /// failure or after `conditions::DEPLOY_GRACE` without converging. It ends with the next
+        /// failure or after `rollouts::DEPLOY_GRACE` without converging. It ends with the next
         /// change of the service. Severity: warning.
         RolledBack = "rolled-back",
         /// A stack's release has failed or was overridden, and services still have its changes. It
