@@ -37,7 +37,8 @@ const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /
                         /peer/status /peer/mesh /peer/settings /peer/audit /peer/network/settings \
                         /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
                         /peer/services/x/canary /peer/routes /peer/tls/certificates \
-                        /peer/tls/settings /peer/services/x/runs /peer/alerts";
+                        /peer/tls/settings /peer/services/x/runs /peer/alerts \
+                        /peer/deletions /peer/stacks /peer/stacks/x /peer/stacks/x/releases";
 
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.
 fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConfig {
@@ -286,7 +287,10 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
         let is_readable = readable.contains(&*path)
             || readable.contains(&*as_object)
             || path.starts_with("/events");
-        let expected: &[u16] = if is_readable && !path.contains('%') {
+        let expected: &[u16] = if path.ends_with("/releases/x") {
+            // The caller may read it, but `x` is no number.
+            &[400]
+        } else if is_readable && !path.contains('%') {
             &[200, 404]
         } else {
             &[403]

@@ -41,11 +41,16 @@ fn create(node: &mut SingleNode, image: &str) -> ServiceId {
 }
 
 #[test]
-fn push_keeps_only_the_earlier_versions_that_revisions_use() {
+fn push_keeps_only_recent_versions_and_those_that_revisions_use() {
     let mut node = SingleNode::new_leader();
     push(&mut node, 'a').unwrap();
     create(&mut node, &pinned('a'));
     push(&mut node, 'b').unwrap();
+    push(&mut node, 'c').unwrap();
+    let recent = node.core.query().pushed_version(&pinned('b'));
+    assert!(recent.is_some(), "a deploy may be about to submit it");
+
+    node.advance(crate::images::commands::SUBMISSION_GRACE);
     push(&mut node, 'c').unwrap();
     let query = node.core.query();
     let resolve = |image: &str| query.pushed_version(image).map(|version| version.id);
