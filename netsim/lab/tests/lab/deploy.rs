@@ -235,3 +235,52 @@ fn update_warns_about_the_last_task_that_it_has_killed() {
 
     cluster.tear_down();
 }
+
+/// A project whose service has a built image, a volume and a variable, and runs on node 2.
+const PREVIEW_PROJECT: &str = r#"
+printf 'FROM IMAGE\nCOPY Dockerfile /\n' > Dockerfile
+touch compose.preview.yaml
+
+cat > compose.yaml <<'END'
+services:
+  db:
+    build: .
+    entrypoint: [sh, -c, 'echo $$WORD >> /data/words; exec sleep 1000']
+    environment: {WORD: '${WORD:-none}'}
+    stop_grace_period: 0s
+    volumes: ['data:/data']
+    deploy:
+      update_config: {monitor: 1s}
+      placement: {constraints: [node.hostname==node2]}
+volumes:
+  data:
+END
+"#;
+
+#[test]
+fn expired_preview_leaves_no_volume_or_image_and_spares_other_stack() {
+    let cluster = Cluster::own(2);
+    in_project(&cluster, PREVIEW_PROJECT);
+    in_project(&cluster, "peer deploy; peer env set WORD=kept");
+    in_project(&cluster, "peer deploy -e preview --ttl 1h");
+
+    let list = "docker volume ls -q; docker images --format '{{.Repository}}'; peer image ls";
+    let before = cluster.run(2, list);
+    assert!(before.contains("shop-preview_data"), "{before}");
+    assert!(before.contains("shop-preview-db"), "{before}");
+
+    in_project(&cluster, "peer deploy -e preview --ttl 2s");
+    cluster.wait_until(2, "the preview's data is deleted", || {
+        !cluster.run(2, list).contains("shop-preview")
+    });
+
+    let container = cluster.wait_container(2, "shop_db");
+    assert_eq!(
+        cluster.exec(2, &container, "cat /data/words"),
+        "none\nkept\n"
+    );
+
+    in_project(&cluster, "peer stack rm --volumes --yes shop");
+    assert_eq!(cluster.run(2, "docker volume ls -q -f name=shop"), "");
+    cluster.tear_down();
+}
