@@ -1,8 +1,9 @@
 //! The link between the lease, which elects the leader, and the command log.
 //!
-//! Together they form Raft, with the lease as its election. The voter set is not part of the log's
-//! protocol: the lease versions it, as in MongoDB's reconfiguration (Schultz, Zhou, Dardik and
-//! Tripakis, "Design and Analysis of a Logless Dynamic Reconfiguration Protocol", 2021).
+//! Together they form Raft, with the lease as its election. Unlike in Raft, no log entry changes
+//! the voter set. The lease changes it, as in MongoDB's reconfiguration (Schultz, Zhou, Dardik and
+//! Tripakis, "Design and Analysis of a Logless Dynamic Reconfiguration Protocol", 2021). The log
+//! receives the set from the lease, and counts its majorities in that set.
 //!
 //! Invariants, which hold with any clocks:
 //!
@@ -11,9 +12,13 @@
 //! - The voter set changes only after a majority of the current set has stored an entry of the
 //!   leader's term, and with it all committed entries.
 //!
-//! A voter's *promise* is the highest term that it has voted for. The lease *commits* a voter set
-//! once a majority of that set has accepted it in the lease's own messages. The leader then
-//! *records* the set in a log entry. The core and the model checker both use these functions.
+//! A voter's *promise* is the highest term that it has voted for. Two things can be *committed*:
+//!
+//! - The lease commits a *voter set* once a majority of that set has accepted it in the lease's own
+//!   messages. The leader then *records* the set in a log entry.
+//! - The log commits an *entry* once a majority of the voters has stored it.
+//!
+//! The core and the model checker both use these functions.
 
 use peer_command_log::{Election, Leadership, Log};
 use peer_lease::{Lease, LogState};
@@ -56,7 +61,12 @@ pub fn synchronize(lease: &mut Lease, log: &mut Log, leader: Option<NodeId>, now
 
 /// Returns the voter set that the leader must record in an entry now, before it appends any other.
 /// The first entry of every term is such an entry.
+///
+/// `None` does not imply that the set is recorded. It is also the result while the leader must wait
+/// for the log to commit an entry, or for the lease to commit the set.
 pub fn unrecorded_voter_set<'a>(lease: &'a Lease, log: &Log) -> Option<&'a VoterSet> {
+    // Only the leader appends, and only after its previous entry is committed. That entry may be
+    // the one that records the set, so this check also prevents a duplicate.
     if !log.can_append() {
         return None;
     }
@@ -78,14 +88,16 @@ pub fn may_change_voters(lease: &Lease, log: &Log) -> bool {
 
 /// Returns true if a majority of the leader's `voter_set` has stored the entry that records it.
 fn is_recorded(voter_set: &VoterSet, lease: &Lease, log: &Log) -> bool {
-    // `committed_under` names the set whose majority stored this term's latest committed entry.
+    // A majority of this set, and not of an earlier one, must have stored the latest entry that the
+    // log has committed in this term. `committed_under` is the set in which it counted them.
     if log.committed_under() != Some(voter_set.id) {
         return false;
     }
 
-    // That entry must also be new enough. The entry that records the set is the first one appended
-    // after the lease committed the set, when the log ended at `position`. The log applies an entry
-    // only once it is committed, so an applied entry beyond `position` proves the claim.
+    // That entry must also be new enough. The log ended at `position` when the lease committed the
+    // set, and the next entry records the set. The log applies only committed entries, so the
+    // latest one is at `applied`. If that is beyond `position`, the majority has the recording
+    // entry too, because a voter's log has no gaps.
     lease
         .log_at_voter_set_commit()
         .is_some_and(|position| log.applied() > position)

@@ -10,11 +10,15 @@
 //! - A *local target* is a port of a container on this node. After its removal it *drains*: open
 //!   connections may continue.
 //! - An *ingress address* is a task's address on the network that carries published ports between
-//!   nodes. A task *claims* it for each of its ports.
+//!   nodes. A local task *claims* it for each published port, so that it leads to the container.
+//! - A *range* is a run of consecutive published ports that is routed as a whole.
+//! - *Canary slots* are additional replicas that run a new revision, and receive a share of the
+//!   traffic during a canary release.
 //!
-//! `layout` and `endpoint` convert the input. `port_owners` decides which service has a port,
-//! `pools` selects its backends, and `ingress_claims` selects the container behind an ingress
-//! address.
+//! `layout` and `endpoint` convert the input. `pools` selects a frontend's backends, and
+//! `ingress_claims` selects the container behind an ingress address. `port_owners` decides which
+//! service has a port. Its `replace_layout` maintains the fields `publishers`, `ranges` and
+//! `conflicts`.
 
 mod endpoint;
 mod ingress_claims;
@@ -43,11 +47,17 @@ use std::sync::Arc;
 pub struct Router {
     me: NodeId,
     service_routes: BTreeMap<ServiceId, ServiceRoutes>,
-    /// The services that publish each port, oldest first. A rollback of format version 1 can
-    /// restore a port that another service has taken since. The oldest service gets the port.
+    /// The services that publish each port, oldest first. The oldest service gets the port.
+    ///
+    /// A port normally has one publisher. But a leader that runs an older agent (record format
+    /// version 1) rolls a failed update back without checking the ports. It can thus restore a port
+    /// that another service has taken since.
     publishers: BTreeMap<Port, BTreeSet<Publisher>>,
-    /// The last port of each range in `publishers`.
+    /// The last port of each range. `publishers` lists a range only under its first port.
     ranges: BTreeMap<(Port, Publisher), u16>,
+    /// Maps a port and a service that has *lost* it to the older service that publishes it too.
+    /// `is_lost` looks a frontend up here. The loser must not write that port's backends to the
+    /// table, where they would replace those of the older service.
     conflicts: PortConflicts,
     /// The HTTP routes of all services, from which the table's `hosts` are selected.
     host_claims: HostClaims,
@@ -169,6 +179,8 @@ impl Router {
             return false;
         };
 
+        // An unused endpoint can be neither a backend nor a local target: it is not ready on any
+        // port, and has no container address on this node. It is treated as removed.
         let new = endpoint.filter(|endpoint| !endpoint.is_unused());
         let old = match &new {
             Some(new) => routes.endpoints.insert(task, Box::new(new.clone())),
@@ -176,6 +188,7 @@ impl Router {
         };
 
         let mut backends_changed = false;
+        // The backends of a lost port stay up to date in `routes`, but do not enter the table.
         for frontend in routes.update_backends(old.as_deref(), new.as_ref(), self.me) {
             if !is_lost(frontend, service, &self.conflicts) {
                 routes.route(frontend, Arc::make_mut(&mut self.table));
@@ -220,6 +233,9 @@ impl Router {
             }
         }
 
+        // `target.ingress` identifies the target's claim: the ingress address with the container's
+        // port, the task and the published port. It is `None` for an HTTP route, for a port with
+        // restricted access, and for a task without an ingress address.
         for target in after {
             let key = (task, target.port());
             table.draining_targets.remove(&key);
@@ -228,6 +244,7 @@ impl Router {
             if let Some(claim_key) = target.ingress {
                 let claim = Claim {
                     address: target.address,
+                    // The last port of a range, or `None` for a single port.
                     last: target.last,
                 };
                 self.ingress_claims.insert(claim_key, claim, table);

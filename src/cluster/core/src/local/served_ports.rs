@@ -3,6 +3,13 @@
 //!
 //! A task is *live* if its desired state is `Ready` or `Running`. A task *serves* the ports that a
 //! probe has found open, or all ports if it has a health check.
+//!
+//! `ReadinessPorts::new` takes the union of the other tasks' sets. The result decides which of its
+//! probed ports a starting task without a health check waits for, up to a time limit:
+//!
+//! - No set at all: no other task is running or has an open port. The task waits for any one port.
+//! - An empty union: the service runs with all its ports closed. The task waits for no port.
+//! - Otherwise, the task waits for one port at least, and for every port in the union.
 
 use crate::multiset::Multiset;
 use peer_executor::{ReadinessPorts, ServedPorts};
@@ -38,7 +45,7 @@ impl ServedPortsIndex {
     }
 
     /// Returns the ports that decide whether `task` is ready. `ports` and `route_targets` are those
-    /// of its service.
+    /// of its service: the published ports, and the container ports to which HTTP routes forward.
     pub fn readiness(
         &self,
         task: &Task,
@@ -53,8 +60,9 @@ impl ServedPortsIndex {
             return ReadinessPorts::new(ports, route_targets, std::iter::empty());
         }
 
-        // The task that this one replaces may already be stopping, and is then not among the
-        // others. It is added only if it had no open port.
+        // The task that this one replaces may already be stopping. It is then not live, so its
+        // ports are not required. But if it runs with all ports closed, its empty set is added. A
+        // service's only replica would otherwise wait for a port that the program never opens.
         let replaced = task
             .replaces
             .and_then(|id| served_by(store.task(id)?, store))
@@ -78,7 +86,8 @@ impl ServedPortsIndex {
     }
 }
 
-/// Returns the ports that a task serves, according to its status.
+/// Returns the ports that a task serves, according to its status. Returns `None` if the task has no
+/// status, or is not running and has no open port. An empty set means that it runs without any.
 fn served_by(task: &Task, store: &Store) -> Option<ServedPorts> {
     ServedPorts::of(store.status_of(task)?)
 }

@@ -3,7 +3,7 @@
 //! its connections.
 //!
 //! A *frontend* is a published port, or the destination of an HTTP route. A *deregistered* task was
-//! removed from the tables before it stops.
+//! removed from the tables before it stops. A *target* is the container's port behind a frontend.
 
 use super::{Routes, previous_targets};
 use crate::cluster::{ClusterState, StoreExt};
@@ -34,12 +34,16 @@ impl Routes {
             return true;
         }
 
+        // After a route's target has changed, a task that has not opened the new port still
+        // receives the requests on the old one. `previous` maps each such new port to the old one.
         let previous = previous_targets(task, store, &cluster.specs);
         for route in cluster.specs.routes(service) {
             let Some(to) = RouteTarget::of(service.id, route) else {
                 continue;
             };
 
+            // The table lists the backends under `to`, which has the route's current target. But
+            // this task was a backend only if it listened on `target`, which may be the old port.
             let target = previous.get(&to.target).copied().unwrap_or(to.target);
             if self.has_emptied(Frontend::Route(to), target, id, store) {
                 return true;
@@ -83,6 +87,8 @@ impl Routes {
         let Some(table) = self.network_table() else {
             return false;
         };
+
+        // `waiting` has the virtual IPs of the services with starting tasks, but no ready one.
         if table.waiting.contains_key(&ip) {
             return true;
         }

@@ -1,7 +1,9 @@
 //! The checks that need all services of a release. The validation of one service cannot make them,
 //! because it does not see what the files contain.
 //!
-//! A deployed service is *obsolete* if the files no longer contain it.
+//! A *release* is one deploy or rollback of a stack's files. A deployed service is *obsolete* if
+//! the files no longer contain it. A *revision* is one version of a service's spec. Its *pre-start
+//! hook* is a command that must succeed before the revision's tasks start.
 
 use super::draft::Draft;
 use super::order::{Obstacles, Transition, describe_port, fixed_ports};
@@ -36,14 +38,17 @@ pub fn check_distinct_routes(transitions: &[Transition<'_>]) -> Result<(), Refus
     Ok(())
 }
 
-/// Returns a service of `draft` whose pre-start hook is not known to have succeeded for `release`,
-/// which has deployed the same files.
+/// Returns the name of a service whose pre-start hook is not known to have succeeded in `release`.
+///
+/// `draft` is a planned rollback to the files that the earlier `release` deployed. A rollback runs
+/// no hook, so the caller refuses it if there is such a service.
 pub fn unconfirmed_hook<'a>(
     release: &Release,
     draft: &'a Draft,
     cluster: &ClusterState,
 ) -> Option<&'a str> {
-    // Only this outcome follows a wait for all hooks.
+    // A release ends as `Succeeded` only after all its services have converged, so their hooks have
+    // succeeded. Other outcomes do not show that: a detached release ends without waiting.
     if release.phase == Phase::Ended(Outcome::Succeeded) {
         return None;
     }
@@ -54,8 +59,11 @@ pub fn unconfirmed_hook<'a>(
     names.find(|name| !has_passed_hook(name, release, cluster))
 }
 
-/// Returns true if the revision that `release` has selected for a service is kept, and waits for no
-/// hook.
+/// Returns true if the hook is known to have succeeded for the revision that `release` selected for
+/// the service `name`.
+///
+/// `blocked_revisions` lists every stored revision of a service whose hook is pending or has
+/// failed. A stored revision that is not in the list has therefore passed its hook.
 fn has_passed_hook(name: &str, release: &Release, cluster: &ClusterState) -> bool {
     let step = release.steps.iter().find(|step| step.name == name);
     let Some(revision) = step.and_then(|step| step.state.revision()) else {
@@ -65,6 +73,8 @@ fn has_passed_hook(name: &str, release: &Release, cluster: &ClusterState) -> boo
         return false;
     };
 
+    // The list omits a deleted revision, and one of a *predecessor*: a removed service that had the
+    // same name. The result of their hooks is unknown.
     let store = &cluster.store;
     if store.revision(service.id, revision).is_none()
         || service.is_revision_of_predecessor(revision)
@@ -133,7 +143,9 @@ fn check_renamed_writer(new: &ServiceSpec, obsolete: &[&ServiceSpec]) -> Result<
         return Ok(());
     }
 
-    // Files that lack the old service cannot declare that both are meant to run.
+    // `SHARED_LABEL` on either service permits two writers, so `second_writer` would find nothing.
+    // The new service's label is ignored: files that lack the old service cannot mean that both
+    // should run. The old service's label still applies.
     let mut new = new.clone();
     new.labels.remove(SHARED_LABEL);
 
