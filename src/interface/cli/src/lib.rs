@@ -136,7 +136,7 @@ enum AnyCommand<L: Subcommand> {
     #[command(flatten)]
     Local(L),
     #[command(flatten)]
-    Client(Command),
+    Client(Box<Command>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -244,7 +244,7 @@ fn parse_and_run<L: Subcommand>(
     match cli.command {
         AnyCommand::Local(local) => run_local(local),
         AnyCommand::Client(client_command) => {
-            run_client(client_command, agent, policy, command::<L>, check_machine)
+            run_client(*client_command, agent, policy, command::<L>, check_machine)
         }
     }
 }
@@ -361,7 +361,7 @@ mod tests {
         let ParsedArgs { cli, agent, .. } =
             parse::<NoLocalCommands>(line.split_whitespace().map(OsString::from))?;
         let AnyCommand::Client(command) = cli.command;
-        Ok((command, agent.host.map(|spec| spec.host)))
+        Ok((*command, agent.host.map(|spec| spec.host)))
     }
 
     #[test]

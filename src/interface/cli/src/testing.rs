@@ -241,7 +241,7 @@ pub async fn run_command(line: &str, agent: &FakeAgent) -> CommandOutput {
 
     let client = agent.client().with_policy(parsed.policy.unwrap());
     let (mut console, out, err) = console(false);
-    let run = crate::run_client_command(command, &client, &mut console, |_| unreachable!());
+    let run = crate::run_client_command(*command, &client, &mut console, |_| unreachable!());
     let result = Box::pin(run).await;
 
     CommandOutput {

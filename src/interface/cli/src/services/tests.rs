@@ -16,7 +16,7 @@ fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {
         crate::parse::<crate::testing::NoLocalCommands>(words)?
             .cli
             .command;
-    Ok(command)
+    Ok(*command)
 }
 
 fn parse_service_command(args: &[&str]) -> ServiceCommand {
