@@ -267,7 +267,7 @@ fn expired_preview_leaves_no_volume_or_image_and_spares_other_stack() {
     let list = "docker volume ls -q; docker images --format '{{.Repository}}'; peer image ls";
     let before = cluster.run(2, list);
     assert!(before.contains("shop-preview_data"), "{before}");
-    assert!(before.contains("shop-preview-db"), "{before}");
+    assert!(before.contains("peer.internal/shop-preview_db"), "{before}");
 
     in_project(&cluster, "peer deploy -e preview --ttl 2s");
     cluster.wait_until(2, "the preview's data is deleted", || {
