@@ -55,6 +55,11 @@ fn manual_leads_from_fresh_machines_to_site_that_survives_lost_nodes() {
     assert!(is_database_on(&terminals, 4));
 
     upgrade(&machines, &terminals);
+
+    // The worker has exited at each outage of the database. That is a crash loop until it has run
+    // for a while.
+    let recovery = "until peer doctor >/dev/null 2>&1; do sleep 5; done";
+    terminals.run(WORKSTATION, recovery);
     terminals.run_page("guides/checklist.md");
 
     recover_quorum(&machines, &mut terminals);
