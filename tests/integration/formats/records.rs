@@ -111,6 +111,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         purpose: HoldPurpose::Import,
     };
     let volume = VolumeBinding {
+        replication: None,
         name: "data".into(),
         node: NODE,
         hold: Some(hold),
@@ -168,6 +169,7 @@ fn cluster_samples() -> Vec<(Key, Value)> {
 
 fn node_samples() -> Vec<(Key, Value)> {
     let description = NodeDescription {
+        standby_support: Default::default(),
         signing_key: PublicKey([7; 32]),
         encryption_key: Some(PublicKey([8; 32])),
         id: NODE,

@@ -33,6 +33,7 @@ use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::trust::roster::RosterPublisher;
+use crate::volumes::standby::reports::StandbyReports;
 use crate::{Core, disk};
 use peer_command_log::Log;
 use peer_executor::Executor;
@@ -198,6 +199,7 @@ impl Core {
                 keys: ClusterKeys::new(me, &boot.secrets),
                 discarded: Default::default(),
                 vouched_node: None,
+                standby_reports: StandbyReports::new(now.mono),
                 members: Members::new(me, boot.addr, membership),
                 lease,
                 log,

@@ -6,6 +6,7 @@
 use crate::controller::Notification;
 use crate::io::{Effect, Event, MeshEvent, NetworkEvent};
 use crate::requests::open;
+use crate::volumes::standby::reports;
 use crate::{Core, machine_shutdown, routing};
 use peer_model::ids::TaskId;
 use peer_model::problem::ConditionKind;
@@ -43,9 +44,19 @@ impl Core {
                 self.disk_monitor
                     .record(space, &mut self.cluster, &mut self.outbox, now)
             }
+            Event::StandbySupport(support) => {
+                self.description
+                    .set_standby_support(support, &mut self.cluster.store, now)
+            }
+            Event::Standbys(standbys) => {
+                reports::publish(standbys, &mut self.cluster, &mut self.outbox, now.mono)
+            }
             Event::Problems { kind, problems } => {
                 if kind == ConditionKind::VolumeMissing {
                     self.local.set_missing_volumes(&problems);
+                }
+                if kind == ConditionKind::StandbyConversionFailed {
+                    self.local.set_failed_conversions(&problems, &self.cluster);
                 }
 
                 let store = &mut self.cluster.store;

@@ -17,6 +17,7 @@ mod queue;
 mod repository;
 mod run;
 mod stack;
+mod standby;
 
 pub use admission::AdmissionError;
 pub use canary::CanaryError;
@@ -26,6 +27,7 @@ pub use queue::QueueError;
 pub use repository::RepositoryError;
 pub use run::RunError;
 pub use stack::StackError;
+pub use standby::StandbyError;
 
 use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
@@ -426,6 +428,9 @@ pub enum RequestError {
     /// A volume cannot be deleted, or is being deleted.
     #[error(transparent)]
     Deletion(#[from] DeletionError),
+    /// A standby cannot be promoted.
+    #[error(transparent)]
+    Standby(#[from] StandbyError),
 }
 
 impl RequestError {
@@ -475,6 +480,7 @@ impl RequestError {
             | Self::UnknownRequest
             | Self::DestinationInactive { .. }
             | Self::Deletion(_)
+            | Self::Standby(_)
             | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::Tls(TlsError::JobOutdated | TlsError::NotOrdered { .. }) => ErrorCode::Conflict,
             Self::Tls(_) => ErrorCode::InvalidArgument,

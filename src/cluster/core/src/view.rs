@@ -8,3 +8,6 @@ pub use crate::https::views::{
 };
 pub use crate::jobs::summary::{RecentRun, RunSummary};
 pub use crate::query::view::*;
+pub use crate::volumes::standby::groups::RequestedStorage;
+pub use crate::volumes::standby::queries::{StandbyView, StandbyWork};
+pub use crate::volumes::standby::sets::UsableStandby;

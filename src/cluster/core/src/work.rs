@@ -18,6 +18,8 @@ const MIN_ALERTS_PAUSE: Duration = Duration::from_secs(1);
 const MAX_ALERTS_PAUSE: Duration = Duration::from_secs(5);
 /// Between those bounds, the pause is this multiple of the time of an evaluation.
 const ALERTS_PAUSE_FACTOR: u32 = 100;
+/// The pause between two queries for standbys, as a multiple of the time of one. It reads all specs.
+const STANDBYS_PAUSE_FACTOR: u32 = 20;
 
 /// A kind of work to which a task of the agent can subscribe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +36,8 @@ pub enum WorkKind {
     SpareImages,
     /// The [deletions](crate::Query::assigned_deletions) that this node has not confirmed.
     Deletions,
+    /// The [conversions and copies](crate::Query::standby_work) of standby volumes.
+    Standbys,
 }
 
 /// A change of the core's state.
@@ -50,12 +54,13 @@ pub(crate) enum Change<'a> {
 
 impl WorkKind {
     /// All kinds.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Certificates,
         Self::Backups,
         Self::Alerts,
         Self::SpareImages,
         Self::Deletions,
+        Self::Standbys,
     ];
 
     /// Returns how long a task waits before it reads its work again, if the last query took
@@ -67,6 +72,7 @@ impl WorkKind {
                 (query_time * ALERTS_PAUSE_FACTOR).clamp(MIN_ALERTS_PAUSE, MAX_ALERTS_PAUSE)
             }
             Self::SpareImages => SPARE_IMAGES_PAUSE,
+            Self::Standbys => query_time * STANDBYS_PAUSE_FACTOR,
         }
     }
 
@@ -88,6 +94,17 @@ impl WorkKind {
                 Change::Liveness | Change::Keyring => true,
             },
             Self::Deletions => matches!(change, Change::Record(Key::Deletion(_) | Key::VoterSet)),
+            Self::Standbys => matches!(
+                change,
+                Change::Liveness
+                    | Change::Record(
+                        Key::Volume(_)
+                            | Key::Service(_)
+                            | Key::Revision(..)
+                            | Key::NodeDescription(_)
+                            | Key::NodeName(_)
+                    )
+            ),
         }
     }
 }

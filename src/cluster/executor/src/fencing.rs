@@ -136,6 +136,16 @@ impl TaskMachine {
         self.spec().is_none() || self.disconnect_timeout().is_some()
     }
 
+    /// Returns how long the task may still run before the leader counts it as stopped.
+    pub(super) fn time_to_fence(&self, now: MonoTime) -> Duration {
+        let Some(spec) = self.spec() else {
+            return Duration::MAX;
+        };
+
+        let remaining = self.permit_expiry.map(|expiry| expiry.since(now));
+        remaining.unwrap_or_default() + spec.task.container.fencing_grace()
+    }
+
     fn has_valid_permit(&self, now: MonoTime) -> bool {
         self.permit_expiry.is_some_and(|expiry| expiry > now)
     }

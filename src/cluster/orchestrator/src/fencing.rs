@@ -43,6 +43,8 @@ pub struct PermitTable {
     agent_missing_at: BTreeMap<NodeId, MonoTime>,
     /// Tasks that this leader has granted a permit to. There is at most one per slot.
     granted: BTreeSet<TaskId>,
+    /// Tasks that get no further permit from this leader, because it has replaced their data.
+    revoked: BTreeSet<TaskId>,
 }
 
 /// The latest permit request message from a node.
@@ -64,7 +66,8 @@ struct NodeReport {
 /// drift in either direction (see `Timing` in `peer-lease`).
 fn fencing_timeout(disconnect_timeout: Duration, spec: &ServiceSpec) -> Duration {
     // A sixteenth covers the drift of both clocks.
-    disconnect_timeout + disconnect_timeout / 16 + spec.task.container.stop_grace() + FENCING_MARGIN
+    let grace = spec.task.container.fencing_grace();
+    disconnect_timeout + disconnect_timeout / 16 + grace + FENCING_MARGIN
 }
 
 impl PermitTable {
@@ -95,22 +98,39 @@ impl PermitTable {
             return None;
         }
 
-        let last_contact = match self.reports.get(&node) {
-            // The node has reported that the task is not running, and got no permit for it since.
-            Some(report) if !report.active_tasks.contains(&task.id) => return None,
+        // The node has reported that the task is not running, and got no permit for it since.
+        let report = self.reports.get(&node);
+        if report.is_some_and(|report| !report.active_tasks.contains(&task.id)) {
+            return None;
+        }
+
+        let until = self.last_contact(node) + fencing_timeout(disconnect_timeout, spec);
+        (until > now).then_some(until)
+    }
+
+    /// Returns the time from which the fencing timeout of a node's tasks counts.
+    pub fn last_contact(&self, node: NodeId) -> MonoTime {
+        let last_request = match self.reports.get(&node) {
             Some(report) => report.received_at,
             // The node's last permit came from a previous leader, before this term began.
             None => self.term_start,
         };
 
         // Without an agent, nothing can stop the container, so the timeout restarts.
-        let timeout_start = match self.agent_missing_at.get(&node) {
-            Some(missing_at) => last_contact.max(*missing_at),
-            None => last_contact,
-        };
+        match self.agent_missing_at.get(&node) {
+            Some(missing_at) => last_request.max(*missing_at),
+            None => last_request,
+        }
+    }
 
-        let until = timeout_start + fencing_timeout(disconnect_timeout, spec);
-        (until > now).then_some(until)
+    /// Refuses all further permits for a task that is not running.
+    pub fn revoke(&mut self, task: TaskId) {
+        self.revoked.insert(task);
+    }
+
+    /// Returns whether [`Self::revoke`] was called for the task.
+    pub fn is_revoked(&self, task: TaskId) -> bool {
+        self.revoked.contains(&task)
     }
 
     /// Returns whether the node has sent a request in this term.

@@ -76,6 +76,7 @@ impl VolumeTable {
             is_unused: true,
             since: now,
             separate,
+            replication: None,
         };
         self.changed.insert(name.to_owned(), binding);
     }

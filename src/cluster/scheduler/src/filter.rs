@@ -40,6 +40,8 @@ pub enum FilterFailure {
     MaxReplicas,
     /// The node is short of disk space.
     DiskPressure,
+    /// The node cannot have the volumes of a service with a standby.
+    StandbyUnsupported,
 }
 
 /// Runs all filters for a new task and returns the first failure, or `None` if the node passes.
@@ -64,6 +66,9 @@ pub fn run_filters(
     }
     if allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure) {
         return Some(FilterFailure::DiskPressure);
+    }
+    if spec.standby().is_some() && allocation.node.standby_obstacle().is_some() {
+        return Some(FilterFailure::StandbyUnsupported);
     }
 
     // Only a suspicion can be left. It is reported last because it is brief. See
@@ -215,6 +220,7 @@ impl FilterFailure {
             FilterFailure::Cpus => "insufficient CPUs".to_owned(),
             FilterFailure::Memory => "insufficient memory".to_owned(),
             FilterFailure::DiskPressure => "insufficient disk space".to_owned(),
+            FilterFailure::StandbyUnsupported => "no btrfs for peer.standby".to_owned(),
             FilterFailure::Generic(index) => {
                 let reserved = &spec.task.resources.reserve_generic;
                 let kind = reserved.keys().nth(index).map(String::as_str);

@@ -82,6 +82,15 @@ impl NodeInfo {
         crate::filter::check_placement(self, spec).is_none()
     }
 
+    /// Returns why the node cannot have the copy of a standby volume, if it cannot.
+    pub fn standby_obstacle(&self) -> Option<&str> {
+        // A worker may not change a binding, and other nodes must not trust its snapshots.
+        if self.role == Some(Role::Worker) {
+            return Some("it is a worker: run `peer node promote` for it");
+        }
+        self.description.standby_support.obstacle()
+    }
+
     /// Like [`Self::is_ready`], but ignores a suspicion, which is usually brief.
     pub fn is_available(&self) -> bool {
         matches!(

@@ -25,6 +25,7 @@ pub fn node(n: u128) -> NodeInfo {
         description: NodeDescription {
             signing_key: peer_model::trust::PublicKey([7; 32]),
             encryption_key: None,
+            standby_support: Default::default(),
             id: id(n),
             hostname: format!("n{n}"),
             addr: "10.0.0.1:7000".parse().unwrap(),

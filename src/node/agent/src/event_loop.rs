@@ -446,6 +446,7 @@ impl EventLoop {
                 self.busy_for += duration;
                 self.commands_deferred_until = Instant::now() + duration;
             }
+            Command::Report(event) => self.handle_event(*event),
             Command::Request(request, options, span, reply) => {
                 let pending = PendingRequest {
                     reply,

@@ -9,7 +9,7 @@ mod client;
 use client::take_client_options;
 use parking_lot::Mutex;
 use peer_core::Core;
-use peer_core::io::{Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_core::io::{Event, Reply, Request, RequestError, RequestOptions, Ticket};
 use peer_core::work::WorkKind;
 use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
@@ -40,6 +40,8 @@ pub enum Command {
     Request(Box<Request>, RequestOptions, Span, oneshot::Sender<Reply>),
     /// A read-only query.
     Query(CoreQuery),
+    /// A report about the standby volumes of this node.
+    Report(Box<Event>),
 }
 
 /// Sends commands to the agent loop. Cheap to clone. Every call fails once the agent has stopped.
@@ -183,6 +185,11 @@ impl AgentHandle {
             since: ticket.since.or(Some(self.applied_index())),
             ..ticket
         }
+    }
+
+    /// Passes a report about this node to the core.
+    pub async fn report(&self, event: Event) -> Result<(), RequestError> {
+        self.send(Command::Report(Box::new(event))).await
     }
 
     /// Runs `query` inside the agent loop and returns its result. `query` must be fast.

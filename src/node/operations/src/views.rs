@@ -39,6 +39,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
     let description = NodeDescription {
         signing_key: peer_model::trust::PublicKey([7; 32]),
         encryption_key: None,
+        standby_support: Default::default(),
         id,
         hostname: hostname.to_owned(),
         addr: format!("10.0.0.{n}:7717").parse().unwrap(),

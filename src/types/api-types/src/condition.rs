@@ -289,6 +289,26 @@ string_enum! {
         /// engine refuses, or it has taken more than `deletion::conditions::DELETION_GRACE`.
         /// Severity: warning.
         DeletionPending = "deletion-pending",
+        /// A volume with `peer.standby` has no copy on another available node. It is a warning
+        /// during the first transfer. Severity: error or warning.
+        StandbyMissing = "standby-missing",
+        /// A standby's lag is above `limits::STANDBY_BEHIND_LAG`. Severity: error.
+        StandbyBehind = "standby-behind",
+        /// A standby is not updated, because its node or that of the primary has no disk space.
+        /// Severity: error.
+        StandbyFull = "standby-full",
+        /// A volume with `peer.standby=auto` cannot fail over automatically, because a service
+        /// without that label writes to it too. Severity: error.
+        StandbyManual = "standby-manual",
+        /// A node could not convert a volume after `peer.standby` was added or removed. The old
+        /// data stays in use. Severity: error.
+        StandbyConversionFailed = "standby-conversion-failed",
+        /// A volume has failed over, and the node with its last writes is still down. Severity:
+        /// warning.
+        StandbyPromoted = "standby-promoted",
+        /// A node keeps a copy of a standby volume that may have writes which the current data
+        /// lacks. It ends when an operator deletes that copy. Severity: warning.
+        StandbyCopyKept = "standby-copy-kept",
 
         // Backups and alerts.
         /// The cluster has a repository, and a full node has no restic that is new enough.

@@ -101,7 +101,8 @@ pub struct VolumeProgress {
     /// The number of bytes of the volume's tar archive that the destination has received.
     /// The count starts again after the stage `pre-copied`.
     pub bytes: u64,
-    /// In the stage `planned`, the reason why a move has no pre-copy.
+    /// In the stage `planned`, the reason why a move has no pre-copy. In the stage `promoted`, the
+    /// writes that a forced failover may have lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The reason for the stage `failed`.
@@ -126,9 +127,30 @@ string_enum! {
         Copied = "copied",
         /// The destination is replacing the existing data with the copies.
         Replacing = "replacing",
+        /// The standby on the destination is catching up, while the tasks still run.
+        Synchronizing = "synchronizing",
+        /// The standby on the destination has become the primary. After a forced failover, the
+        /// warning states the age of its copy.
+        Promoted = "promoted",
         /// The volume is bound to the destination, and its tasks can start.
         Done = "done",
         /// The operation failed.
         Failed = "failed",
+    }
+}
+
+string_enum! {
+    /// How well a standby protects its volume.
+    pub enum StandbyState {
+        /// The standby is a few seconds behind.
+        Current = "current",
+        /// The standby is receiving its first copy.
+        Copying = "copying",
+        /// The standby has a copy, but has not received the recent changes.
+        Behind = "behind",
+        /// The standby's node has no space for further changes.
+        Full = "full",
+        /// No node is suitable, or the selected one is unavailable or cannot get a copy.
+        Missing = "missing",
     }
 }

@@ -21,7 +21,7 @@ pub const DISK_FAILING: &str = "PeerDiskFailing";
 pub const NODE_DOWN: &str = "PeerNodeDown";
 
 /// The warnings that are alerts. The others are advice, or describe work that ends by itself.
-const ALERTING_WARNINGS: [ConditionKind; 9] = [
+const ALERTING_WARNINGS: [ConditionKind; 11] = [
     ConditionKind::NoLeader,
     ConditionKind::DataDiskLow,
     ConditionKind::RolledBack,
@@ -30,6 +30,8 @@ const ALERTING_WARNINGS: [ConditionKind; 9] = [
     ConditionKind::CertificateExpiring,
     ConditionKind::CertificateOrderFailed,
     ConditionKind::BackupCleanupFailed,
+    ConditionKind::StandbyPromoted,
+    ConditionKind::StandbyCopyKept,
     ConditionKind::AlertsUndelivered,
 ];
 

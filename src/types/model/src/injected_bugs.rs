@@ -186,6 +186,12 @@ bugs! {
     ReleaseIgnoresOverride = "release-ignores-override",
     /// A release writes its other services without waiting for the pre-start hooks.
     ReleaseSkipsHookWait = "release-skips-hook-wait",
+    /// The leader promotes a standby while the task on the primary may still have a permit.
+    FailsOverBeforeFencing = "fails-over-before-fencing",
+    /// The leader promotes a standby automatically, however far behind it is.
+    PromotesLaggingStandby = "promotes-lagging-standby",
+    /// A standby counts as usable before its first snapshot is complete.
+    PromotesIncompleteStandby = "promotes-incomplete-standby",
 }
 
 /// Whether this build contains the bugs.

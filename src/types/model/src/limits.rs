@@ -315,6 +315,19 @@ pub const FENCING_MARGIN: Duration = Duration::from_secs(5);
 /// How long after a run permit's expiry the watchdog stops a task that the agent has not stopped.
 /// It is part of [`FENCING_MARGIN`].
 pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
+/// The time between the stop signal and SIGKILL for a task with `peer.standby=auto` whose run permit
+/// has expired. A failover waits for it. A service with a stop grace period above the default gets
+/// all of that instead.
+pub const AUTO_FAILOVER_GRACE: Duration = Duration::from_secs(1);
+/// The lag above which a standby counts as behind.
+pub const STANDBY_BEHIND_LAG: Duration = Duration::from_secs(15);
+/// Maximum lag of a standby at the primary's last contact, for an automatic failover. It exceeds
+/// [`STANDBY_BEHIND_LAG`], because a new leader counts from the start of its term.
+pub const MAX_AUTO_FAILOVER_LAG: Duration = Duration::from_secs(30);
+/// How long a standby's node may be down before another node gets a full copy.
+pub const STANDBY_REPLACEMENT_DELAY: Duration = Duration::from_secs(5 * 60);
+/// Maximum length of the name of a volume with a standby. The engine's name for it is longer.
+pub const MAX_STANDBY_NAME_BYTES: usize = 200;
 /// How long the transfer of one message may take before the transport abandons it. The collection
 /// of tombstones relies on this bound.
 pub const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);

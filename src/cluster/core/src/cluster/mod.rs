@@ -27,6 +27,7 @@ pub use members::Members;
 pub use records::{Changes, StoreExt};
 pub use specs::SpecCache;
 
+use crate::volumes::standby::reports::StandbyReports;
 use keys::ClusterKeys;
 use peer_command_log::Log;
 use peer_lease::Lease;
@@ -62,6 +63,8 @@ pub struct ClusterState {
     pub discarded: DiscardedChanges,
     /// The member that an operator has told this worker to trust as a full node. See [`seed`].
     pub vouched_node: Option<NodeId>,
+    /// The latest reports about the standbys of volumes.
+    pub standby_reports: StandbyReports,
 }
 
 impl ClusterState {

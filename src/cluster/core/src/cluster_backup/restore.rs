@@ -136,6 +136,7 @@ fn restore_binding(name: String, node: NodeId, since: WallTime) -> VolumeBinding
         is_unused: false,
         since,
         separate: Default::default(),
+        replication: None,
     }
 }
 

@@ -41,7 +41,8 @@ impl Query<'_> {
         cluster::held_addresses(self, &mut conditions);
         crate::volumes::conditions::collect(self, &mut conditions);
         crate::deletion::conditions::collect(self, &mut conditions);
-        // This must follow the nodes and the volumes, because it extends their advice.
+        // These two must follow the nodes and the volumes, because they extend their advice.
+        crate::volumes::standby::conditions::collect(self, &mut conditions);
         crate::backups::conditions::collect(self, &mut conditions);
         crate::services::conditions::collect(self, &mut conditions);
         crate::jobs::conditions::collect(self, &mut conditions);

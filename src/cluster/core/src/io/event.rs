@@ -13,6 +13,7 @@ use peer_model::ids::NodeId;
 use peer_model::networks::Attachments;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::trust::PublicKey;
+use peer_model::volumes::standby::{StandbyReport, StandbySupport};
 use std::net::SocketAddr;
 
 /// An input to the core.
@@ -71,6 +72,11 @@ pub enum Event {
     Attachments(Attachments),
     /// A measurement of the engine's file system, or `None` if it cannot be measured.
     DiskSpace(Option<peer_model::nodes::disk::DiskSpace>),
+    /// The result of a check of whether this node can have the copies of standby volumes.
+    StandbySupport(StandbySupport),
+    /// The state of all standbys on this node. It must be repeated every few seconds while there
+    /// are any.
+    Standbys(Vec<StandbyReport>),
     /// This node's current problems of one kind. Replaces the previous report of that kind.
     Problems {
         /// The kind of all `problems`.

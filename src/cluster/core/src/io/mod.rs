@@ -36,7 +36,7 @@ mod request;
 
 pub use crate::request_error::{
     AdmissionError, CanaryError, DeletionError, EdgeError, QueueError, RepositoryError,
-    RequestError, RunError, StackError,
+    RequestError, RunError, StackError, StandbyError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 

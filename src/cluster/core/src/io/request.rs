@@ -358,6 +358,13 @@ pub enum Request {
     Stack(Box<StackRequest>),
     /// Starts or confirms the deletion of data.
     Deletion(DeletionRequest),
+    /// Changes the primary or the standby of volumes, all together.
+    UpdateStandby {
+        /// The name of each volume, and the version of its binding.
+        volumes: Vec<(String, Hlc)>,
+        /// The change.
+        change: peer_model::volumes::standby::StandbyChange,
+    },
 }
 
 impl From<StackRequest> for Request {

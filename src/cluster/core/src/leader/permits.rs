@@ -14,6 +14,7 @@
 //!   knows that the task may be running.
 
 use crate::cluster::ClusterState;
+use crate::volumes::standby::planner::is_superseded;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::probes;
 use peer_model::record::Key;
@@ -142,6 +143,10 @@ fn decide(
         return PermitDecision::Deny;
     };
     if task.node != Some(node) {
+        return PermitDecision::Deny;
+    }
+    // A failover precedes the record that stops the old task.
+    if permits.is_revoked(task.id) || is_superseded(task, cluster) {
         return PermitDecision::Deny;
     }
     match task.desired {

@@ -6,6 +6,7 @@ use super::former_nodes;
 use super::planner::Planner;
 use crate::canary::CanaryMonitor;
 use crate::controller::{Context, Controller, Notification};
+use crate::volumes::standby::planner::StandbyPlanner;
 use peer_model::record::Key;
 use peer_model::time::{MonoTime, earlier_deadline};
 
@@ -13,6 +14,8 @@ use peer_model::time::{MonoTime, earlier_deadline};
 pub struct TaskController {
     pub planner: Planner,
     canaries: CanaryMonitor,
+    /// It is a part of this controller, because a failover depends on the planner's run permits.
+    standbys: StandbyPlanner,
     /// True at the start of the term, and after a node's description has changed. That node may be
     /// new, and may have the hostname of a node in a restored backup. See [`former_nodes`].
     is_inheritance_check_due: bool,
@@ -24,6 +27,7 @@ impl TaskController {
         Self {
             planner,
             canaries: CanaryMonitor::default(),
+            standbys: StandbyPlanner::default(),
             is_inheritance_check_due: true,
         }
     }
@@ -50,6 +54,7 @@ impl Controller for TaskController {
     fn record_changed(&mut self, key: &Key) {
         self.planner.record_changed(key);
         self.canaries.record_changed(key);
+        self.standbys.record_changed(key);
         self.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
     }
 
@@ -70,11 +75,13 @@ impl Controller for TaskController {
     }
 
     fn deadline(&self) -> Option<MonoTime> {
-        earlier_deadline(self.planner.deadline(), self.canaries.deadline())
+        let deadline = earlier_deadline(self.planner.deadline(), self.canaries.deadline());
+        earlier_deadline(deadline, self.standbys.deadline())
     }
 
     fn step(&mut self, context: &mut Context<'_>) -> bool {
         let now = context.now;
+        self.standbys.step(now.mono);
 
         // The plan acts on the results of the canary analysis.
         let assessments = self
@@ -103,6 +110,12 @@ impl Controller for TaskController {
         }
 
         let changes = self.planner.take_ordered_changes(&context.cluster.store);
+        if context.append(changes) {
+            return true;
+        }
+
+        let permits = self.planner.permits();
+        let changes = self.standbys.plan(context.cluster, permits, context.now);
         context.append(changes)
     }
 }

@@ -23,6 +23,7 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::services::RestrictionId;
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
+use peer_model::volumes::standby::StandbySupport;
 use peer_store::Store;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,6 +48,8 @@ impl LocalDescription {
         // A restriction is a change that removes a published port or limits the access to it. The
         // description lists those that this node has applied, and a restart does not undo them.
         let restrictions = stored.map(|stored| stored.restrictions.clone());
+        // The last result stands until the agent has checked its machine again.
+        let standby_support = stored.map(|stored| stored.standby_support.clone());
 
         let description = NodeDescription {
             id: boot.node,
@@ -71,6 +74,7 @@ impl LocalDescription {
             network: boot.network.clone(),
             signing_key: boot.signing_key,
             encryption_key: boot.secrets.rotated_public_key(),
+            standby_support: standby_support.unwrap_or_default(),
         };
 
         Self {
@@ -127,6 +131,12 @@ impl LocalDescription {
             self.description.engine_labels = info.labels;
         }
 
+        self.write(store, now);
+    }
+
+    /// Records whether the node can have the copies of standby volumes.
+    pub fn set_standby_support(&mut self, support: StandbySupport, store: &mut Store, now: Now) {
+        self.description.standby_support = support;
         self.write(store, now);
     }
 

@@ -26,6 +26,7 @@ use super::served_ports::ServedPortsIndex;
 use super::task_keys::TaskKeys;
 use crate::cluster::{ClusterState, SpecCache};
 use crate::outbox::Outbox;
+use crate::volumes::standby::conversion::FailedConversions;
 use peer_crypto::Keyring;
 use peer_executor::Executor;
 use peer_model::engine::ContainerOwner;
@@ -61,6 +62,9 @@ pub struct LocalTasks {
     sync_deadline: Option<MonoTime>,
     /// The bound volumes whose data this node no longer has.
     missing_volumes: BTreeSet<String>,
+    failed_conversions: FailedConversions,
+    /// The tasks that a conversion delays or rejects. That depends on the specs of all services.
+    awaiting_conversion: BTreeSet<TaskId>,
 
     /// The tasks that [`LocalTasks::assign_changed`] must update, in the order of the changes.
     changed: Vec<TaskId>,
@@ -88,6 +92,8 @@ impl LocalTasks {
             unwritten_statuses: BTreeMap::new(),
             sync_deadline: Some(now + SYNC_TIMEOUT),
             missing_volumes: BTreeSet::new(),
+            failed_conversions: FailedConversions::default(),
+            awaiting_conversion: BTreeSet::new(),
             changed: Vec::new(),
             inputs: BTreeMap::new(),
             dependents: BTreeSet::new(),
@@ -146,6 +152,14 @@ impl LocalTasks {
         }
     }
 
+    /// Records the volumes whose conversion has failed, and marks their tasks.
+    pub fn set_failed_conversions(&mut self, problems: &[NodeProblem], cluster: &ClusterState) {
+        let ClusterState { store, specs, .. } = cluster;
+        for name in self.failed_conversions.set(problems, store, specs) {
+            self.mark_dependents(&Key::Volume(name));
+        }
+    }
+
     /// Replaces the cluster keys, and marks the tasks that wait for a key.
     pub fn set_keyring(&mut self, keyring: Keyring) {
         self.keys.set_keyring(keyring);
@@ -160,6 +174,10 @@ impl LocalTasks {
 
     /// Marks the tasks that depend on a changed record for [`LocalTasks::assign_changed`].
     pub fn record_changed(&mut self, key: &Key, store: &Store) {
+        if matches!(key, Key::Service(_)) {
+            self.changed.extend(&self.awaiting_conversion);
+        }
+
         match *key {
             Key::Task(id) => {
                 self.served_ports.task_changed(id, store);
@@ -220,6 +238,7 @@ impl LocalTasks {
     fn unassign(&mut self, id: TaskId, store: &Store, now: Now) {
         self.set_inputs(id, Vec::new());
         self.keys.stop_waiting(id);
+        self.awaiting_conversion.remove(&id);
 
         // A task of another node can still be running here: a later leader may have overridden an
         // assignment to this node that it had not received.

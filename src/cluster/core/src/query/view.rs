@@ -242,6 +242,8 @@ pub struct VolumeView {
     pub uninterruptible_job: Option<String>,
     /// The state of the backups, if the volume has a schedule or has had a backup.
     pub backup: Option<BackupStatus>,
+    /// The standby, if the binding has a [`VolumeBinding::replication`].
+    pub standby: Option<crate::volumes::standby::queries::StandbyView>,
 }
 
 /// A cluster network with its addresses.

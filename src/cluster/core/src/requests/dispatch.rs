@@ -191,6 +191,9 @@ pub fn route(request: &Request) -> Route<'_> {
         Request::UpdateVolumes { volumes, change } => {
             volumes::define_update_volumes(volumes, *change)
         }
+        Request::UpdateStandby { volumes, change } => {
+            crate::volumes::standby::commands::define(volumes, change)
+        }
         Request::Rebalance { id, moves } => volumes::define_rebalance(*id, moves),
         Request::SetRebalancePolicy(policy) => volumes::define_set_rebalance_policy(*policy),
         Request::PushImage { name, version } => images::define_push(name, version),

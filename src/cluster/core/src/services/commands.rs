@@ -47,6 +47,7 @@ use crate::ports::restrictions::Exposure;
 use crate::trust::sealing::RevisionSealer;
 use crate::volumes::commands::bind_existing;
 use crate::volumes::spec_changes::check_data;
+use crate::volumes::standby;
 use crate::volumes::writers::check_writers;
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
@@ -202,6 +203,7 @@ impl<'a> ServiceValidator<'a> {
             &self.nodes,
         )?);
         check_data(&spec, None, self.store, self.specs)?;
+        standby::nodes::check_label(&spec, None, None, self.store, &self.nodes)?;
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));

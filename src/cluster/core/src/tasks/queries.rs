@@ -220,7 +220,7 @@ impl<'a> Query<'a> {
                 permits.push(RunPermit {
                     task,
                     expires_us: expiry.0,
-                    stop_grace: spec.task.container.stop_grace(),
+                    stop_grace: spec.task.container.fencing_grace(),
                     is_stopping: self.executor.is_stopping(task),
                 });
             }

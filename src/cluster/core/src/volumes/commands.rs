@@ -45,6 +45,7 @@ pub fn define_update_volumes(
         VolumeChange::Hold(HoldPurpose::Export) => "volume.export",
         VolumeChange::Hold(HoldPurpose::Import) => "volume.import",
         VolumeChange::Hold(HoldPurpose::Backup) => "volume.hold",
+        VolumeChange::Hold(HoldPurpose::Convert) => "volume.convert",
         VolumeChange::Resume => "volume.resume",
         VolumeChange::Bind(_) => "volume.bind",
         VolumeChange::Release => "volume.release",
@@ -144,7 +145,7 @@ fn update_volume(
 }
 
 /// Returns the binding of a volume. Fails if there is none, or if it does not have `version`.
-fn find_binding<'a>(
+pub fn find_binding<'a>(
     name: &str,
     version: Option<Hlc>,
     cluster: &'a ClusterState,
@@ -197,6 +198,7 @@ fn bind(
         hold: None,
         is_unused: false,
         since: now,
+        replication: None,
     };
     Ok(write_binding(binding, None).with(new_series, Vec::new()))
 }
@@ -235,7 +237,7 @@ fn new_series(
 
 /// Checks that a volume may be bound to `node`: it has no binding, or it is still under the hold
 /// with which the client has copied it.
-fn check_bind(
+pub fn check_bind(
     name: &str,
     version: Option<Hlc>,
     node: NodeId,

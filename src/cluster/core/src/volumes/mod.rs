@@ -4,4 +4,5 @@ pub(crate) mod commands;
 pub(crate) mod conditions;
 pub(crate) mod queries;
 pub(crate) mod spec_changes;
+pub(crate) mod standby;
 pub(crate) mod writers;

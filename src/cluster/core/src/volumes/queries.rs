@@ -6,6 +6,8 @@
 mod views;
 mod waits;
 
+pub use waits::{data_loss, unavailability};
+
 use crate::cluster::ClusterState;
 use crate::query::Query;
 use peer_model::ids::TaskId;

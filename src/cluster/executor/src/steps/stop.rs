@@ -218,7 +218,7 @@ impl TaskMachine {
             return;
         };
 
-        let grace = self.stop_grace();
+        let grace = self.stop_grace().min(self.time_to_fence(ctx.now.mono));
         let signal = self
             .spec()
             .and_then(|spec| spec.task.container.stop_signal.clone());

@@ -349,6 +349,7 @@ fn job_runs_on_node_of_its_volume() {
     for node in [id(1), id(2)] {
         let mut harness = Harness::with_spec(3, parse(&text.to_string()).unwrap());
         let binding = VolumeBinding {
+            replication: None,
             name: "data".into(),
             node,
             hold: None,

@@ -382,6 +382,7 @@ pub fn start_agent(cluster: Arc<Mutex<Cluster>>) -> AgentHandle {
             let mut cluster = cluster.lock();
             match command {
                 Command::Query(query) => query(&mut cluster.nodes.get_mut(&API_NODE).unwrap().core),
+                Command::Report(_) => unreachable!("the API sends no reports"),
                 Command::Request(request, options, _, replies) => {
                     let reply = cluster.serve_request(*request, options);
                     publish_index(&cluster);

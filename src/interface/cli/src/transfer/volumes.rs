@@ -134,7 +134,10 @@ pub async fn transfer(
                 status.clear(console);
                 return Err(reported_failure(&volume, &error.unwrap_or_default()));
             }
-            TransferStage::Planned | TransferStage::Other(_) => {}
+            TransferStage::Planned
+            | TransferStage::Synchronizing
+            | TransferStage::Promoted
+            | TransferStage::Other(_) => {}
         }
     }
 }

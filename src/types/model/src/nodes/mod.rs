@@ -69,6 +69,11 @@ pub struct NodeDescription {
     pub signing_key: PublicKey,
     /// The node's current encryption key, or `None` if it still has its first one.
     pub encryption_key: Option<PublicKey>,
+    /// Whether the node can have the copies of standby volumes.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 4, unless it is unknown.
+    #[serde(skip)]
+    pub standby_support: crate::volumes::standby::StandbySupport,
 }
 
 impl NodeDescription {

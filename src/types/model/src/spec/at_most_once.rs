@@ -8,10 +8,11 @@
 //! A service is also at-most-once without the label if each replica is the only writer of a volume
 //! that every node can reach, such as an NFS share. A task that is cut off by a partition and its
 //! replacement could otherwise both write to that volume.
+//! The same holds for a service whose standby is promoted automatically.
 
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
-use super::{Order, ServiceSpec};
+use super::{Order, ServiceSpec, StandbyMode};
 use crate::limits::{MAX_STOP_AFTER_DISCONNECT, MIN_STOP_AFTER_DISCONNECT};
 use crate::units::Nanos;
 use std::time::Duration;
@@ -63,6 +64,10 @@ pub(super) fn stop_after_disconnect(
     spec: &ServiceSpec,
 ) -> Result<Option<Duration>, SpecError> {
     let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else {
+        if spec.standby() == Some(StandbyMode::Auto) {
+            return Ok(Some(MIN_STOP_AFTER_DISCONNECT));
+        }
+
         let is_implied = spec.is_sole_writer_of_remote_volume();
         return Ok(is_implied.then_some(IMPLIED_TIMEOUT));
     };

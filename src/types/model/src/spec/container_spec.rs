@@ -79,6 +79,8 @@ pub struct ContainerSpec {
     /// If set, at most one task runs in each slot. The task stops itself after this long without
     /// contact with the leader. It comes from a service label, or from a volume on a server.
     pub stop_after_disconnect: Option<Duration>,
+    /// Whether the volumes have a standby. It comes from [`super::STANDBY_LABEL`].
+    pub standby: Option<super::StandbyMode>,
     /// If set, Swarm stores this spec but cannot run it. The executor rejects every task with this
     /// reason, and the other fields may be incomplete.
     pub rejection: Option<String>,
@@ -88,6 +90,17 @@ impl ContainerSpec {
     /// Returns the time between the stop signal and SIGKILL, with the default applied.
     pub fn stop_grace(&self) -> Duration {
         self.stop_grace.unwrap_or(DEFAULT_STOP_GRACE)
+    }
+
+    /// Returns how long an at-most-once task may take to stop after its run permit has expired.
+    pub fn fencing_grace(&self) -> Duration {
+        let grace = self.stop_grace();
+
+        // A program with a standby must survive a crash anyway, and its failover waits for this.
+        if self.standby == Some(super::StandbyMode::Auto) && grace <= DEFAULT_STOP_GRACE {
+            return grace.min(crate::limits::AUTO_FAILOVER_GRACE);
+        }
+        grace
     }
 }
 

@@ -12,8 +12,8 @@ use super::jobs::schedule;
 use super::ports::options;
 use super::{
     CANARY_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
-    ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL,
-    ServiceSpec, SpecError, backups,
+    ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STANDBY_LABEL, STATELESS_LABEL,
+    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backups,
 };
 use crate::https::TLS_LABEL;
 use crate::nodes::SSH_LABEL;
@@ -26,7 +26,7 @@ const PREFIX: &str = "peer.";
 
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
-const SERVICE_LABELS: [&str; 17] = [
+const SERVICE_LABELS: [&str; 18] = [
     backups::LABEL_PREFIX,
     CANARY_LABEL,
     "peer.canary.",
@@ -42,6 +42,7 @@ const SERVICE_LABELS: [&str; 17] = [
     schedule::OPTION_PREFIX,
     SHARED_LABEL,
     SHM_SIZE_LABEL,
+    STANDBY_LABEL,
     STATELESS_LABEL,
     STOP_AFTER_DISCONNECT_LABEL,
 ];

@@ -89,8 +89,8 @@ pub use task::{
 pub use update::{FailureAction, Order, UpdateConfig};
 pub use volumes::second_writer::SecondWriter;
 pub use volumes::{
-    RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, VOLUME_GROUP_LABEL, VolumeAccess,
-    VolumeClaim,
+    RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL, STANDBY_LABEL, STATELESS_LABEL, StandbyMode,
+    VOLUME_GROUP_LABEL, VolumeAccess, VolumeClaim,
 };
 
 use std::collections::BTreeMap;

@@ -133,6 +133,7 @@ fn apply_labels(
 ) -> Result<(), SpecError> {
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.docker_socket = docker_socket(spec)?;
+    spec.task.container.standby = spec.parse_standby();
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, spec)?;
     spec.routes = parse_routes(spec)?;
     spec.schedule = parse_schedule(spec)?;

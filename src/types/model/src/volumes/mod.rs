@@ -11,6 +11,7 @@
 
 mod advice;
 pub mod names;
+pub mod standby;
 
 pub use advice::{
     UNSELECTED_CAUSE, drain_advice, recovery_advice, selection_advice, unbound_waiting_reason,
@@ -20,6 +21,7 @@ pub use advice::{
 use crate::ids::{NodeId, ServiceId};
 use crate::time::WallTime;
 use crate::volumes::names::anonymous_prefix;
+use crate::volumes::standby::Replication;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -54,6 +56,11 @@ pub struct VolumeBinding {
     /// The services that have other data under this name: their constraints keep them apart from
     /// this volume's writer, or they already ran elsewhere. The binding does not apply to them.
     pub separate: BTreeSet<ServiceId>,
+    /// Set if the data is in a [primary](standby), from which a standby is kept.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 4, if it is set.
+    #[serde(skip)]
+    pub replication: Option<Replication>,
 }
 
 impl VolumeBinding {
@@ -96,6 +103,8 @@ pub enum HoldPurpose {
     Rebind,
     /// The data is copied to another node while the tasks still run. [`Self::Move`] follows.
     PreCopy,
+    /// The data is copied into or out of a [primary](standby), on its own node.
+    Convert,
 }
 
 impl HoldPurpose {
@@ -106,6 +115,7 @@ impl HoldPurpose {
             Self::Export => "exported",
             Self::Import => "imported",
             Self::Backup => "backed up",
+            Self::Convert => "converted",
         }
     }
 }

@@ -25,7 +25,7 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use features::{FeatureRule, RELEASES, revision_feature, service_feature};
+use features::{FeatureRule, RELEASES, binding_feature, revision_feature, service_feature};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -183,7 +183,7 @@ record_kinds! {
     5 => TaskHistoryLimit, version 1, Feature::BASE;
     6 => NetworkSettings, version 1, Feature::BASE;
     7 => MetricsToken, version 1, Feature::BASE;
-    8 => Volume(name), version 1, Feature::BASE;
+    8 => Volume(name), version 1, binding_feature;
     9 => Rebalance(service), version 1, Feature::BASE;
     10 => RebalancePolicy, version 1, Feature::BASE;
     11 => SwarmSettings, version 1, Feature::BASE;

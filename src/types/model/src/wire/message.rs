@@ -251,6 +251,9 @@ pub enum Message {
     /// Sent to the leader after each failed disk write, about once a second. The sender cannot
     /// report this in a record, because it sends only records that are on its disk.
     DiskFailing,
+
+    /// All standbys of the sender. It is sent to every full node, every few seconds.
+    StandbyReports(Vec<crate::volumes::standby::StandbyReport>),
 }
 
 /// The traffic of one canary release that the sender has carried. The counts are cumulative.
@@ -313,7 +316,7 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
         Some(0..=2 | 13 | 14 | 25 | 27) => "membership",
-        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26) => "records",
+        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26 | 28) => "records",
         Some(4 | 5 | 24) => "routing",
         Some(6 | 17 | 18 | 20 | 21) => "lease",
         Some(19) => "commands",
@@ -354,6 +357,7 @@ mod tests {
             (Message::Gossip(Vec::new()), "membership"),
             (Message::Leaving, "membership"),
             (Message::DiskFailing, "membership"),
+            (Message::StandbyReports(Vec::new()), "records"),
             (
                 Message::MemberLeaving {
                     node: author,

@@ -13,6 +13,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::local::task_keys::waiting_reason;
 use crate::routing::target_moves;
+use crate::volumes::standby::conversion::ConversionGate;
 use peer_executor::{AnonymousVolumes, Assignment};
 use peer_model::ids::ServiceId;
 use peer_model::record::Key;
@@ -65,7 +66,7 @@ impl LocalTasks {
         let has_ingress_port = ports.iter().any(|port| port.mode == PublishMode::Ingress);
         let ingress = service.is_some() && (has_ingress_port || !route_targets.is_empty());
 
-        let config = self.container_config(task, spec, service_name, store);
+        let mut config = self.container_config(task, spec, service_name, store);
         if config.create_blocked.is_some() {
             self.keys.start_waiting(task.id, now.mono);
         } else {
@@ -109,10 +110,28 @@ impl LocalTasks {
 
         // A volume whose data is missing also blocks the container's creation, because the engine
         // would create an empty volume with it.
-        let data_wait = claimed_volumes
+        let mut data_wait = claimed_volumes
             .iter()
             .find(|name| self.missing_volumes.contains(*name))
             .map(|name| format!("waiting for the data of volume {name}"));
+
+        self.awaiting_conversion.remove(&task.id);
+        if let Some(spec) = &mut config.spec {
+            let gate = self.failed_conversions.gate(task, spec, store, specs);
+            if !matches!(gate, ConversionGate::Open) {
+                self.awaiting_conversion.insert(task.id);
+            }
+
+            match gate {
+                ConversionGate::Open => {}
+                ConversionGate::Wait(reason) => data_wait = data_wait.or(Some(reason)),
+                ConversionGate::Reject(reason) => {
+                    // A container that already exists is past the executor's check for this.
+                    start_blocked = Some(reason.clone());
+                    Arc::make_mut(spec).task.container.rejection = Some(reason);
+                }
+            }
+        }
 
         let stored_status = store
             .status(task.id)

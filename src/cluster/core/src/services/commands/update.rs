@@ -20,6 +20,7 @@ use crate::jobs::owned::{HookAction, idle_hook_warning};
 use crate::ports::private::check_rollback_target;
 use crate::trust::sealing::open_spec;
 use crate::volumes::spec_changes::{check_data, release_disowned};
+use crate::volumes::standby;
 use crate::volumes::writers::check_writers;
 use peer_model::ids::{PublicId, ServiceId};
 use peer_model::images::ImageRef;
@@ -62,6 +63,7 @@ impl ServiceValidator<'_> {
             &self.nodes,
         )?);
         check_data(&spec, Some(&service), self.store, self.specs)?;
+        standby::nodes::check_label(&spec, old_spec, Some(&service), self.store, &self.nodes)?;
         // If the spec declares that its data does not matter, its volumes are no longer tied to a
         // node.
         let released = release_disowned(&spec, &service, self.store, self.specs);

@@ -27,6 +27,12 @@ impl Query<'_> {
             self.add_claims_of_tasks(&mut views);
             self.add_claims_of_services(&mut views);
         }
+
+        for (name, standby) in self.standby_views() {
+            if let Some(view) = views.get_mut(name.as_str()) {
+                view.standby = Some(standby);
+            }
+        }
         views.into_values().collect()
     }
 
@@ -41,10 +47,11 @@ impl Query<'_> {
                 node => self.cluster.store.hostname(node),
             },
             is_available: self.unavailability(binding.node).is_none(),
-            is_missing: self.data_loss(binding).is_some(),
+            is_missing: super::data_loss(binding, &self.cluster.store).is_some(),
             services: BTreeSet::new(),
             tasks: Vec::new(),
             uninterruptible_job: None,
+            standby: None,
             backup: self
                 .cluster
                 .store

@@ -10,6 +10,7 @@ use peer_model::nodes::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::tasks::Task;
 use peer_model::volumes::{VolumeBinding, unbound_waiting_reason, waiting_reason};
+use peer_store::Store;
 
 impl Query<'_> {
     /// Returns why a task is not replaced although its node cannot run it: the task stays with the
@@ -32,7 +33,7 @@ impl Query<'_> {
         let Some(problem) = self.unavailability(binding.node) else {
             // The node is available, so the task waits only if the node has lost a volume's data.
             let mut bindings = claims.iter().filter_map(|claim| store.volume(&claim.name));
-            let loss = bindings.find_map(|binding| self.data_loss(binding))?;
+            let loss = bindings.find_map(|binding| data_loss(binding, store))?;
             return Some(printable(&loss.to_condition(&hostname).to_string()));
         };
 
@@ -66,20 +67,25 @@ impl Query<'_> {
 
     /// Returns why a node cannot run tasks, if there is a reason.
     pub(crate) fn unavailability(&self, node: NodeId) -> Option<&'static str> {
-        if !self.cluster.members.is_present(node) {
-            return Some("node down");
-        }
+        unavailability(node, self.cluster)
+    }
+}
 
-        let engine = &self.cluster.store.description(node)?.engine;
-        matches!(engine, EngineState::Unreachable(_)).then_some("engine unreachable")
+/// Returns why a node cannot run tasks, if there is a reason.
+pub fn unavailability(node: NodeId, cluster: &ClusterState) -> Option<&'static str> {
+    if !cluster.members.is_present(node) {
+        return Some("node down");
     }
 
-    /// Returns the report of a volume's node that it no longer has the data.
-    pub(super) fn data_loss(&self, binding: &VolumeBinding) -> Option<&NodeProblem> {
-        let description = self.cluster.store.description(binding.node)?;
-        description.problems.iter().find(|problem| {
-            problem.kind == ConditionKind::VolumeMissing
-                && problem.subject == Some(Subject::volume(&binding.name))
-        })
-    }
+    let engine = &cluster.store.description(node)?.engine;
+    matches!(engine, EngineState::Unreachable(_)).then_some("engine unreachable")
+}
+
+/// Returns the report of a volume's node that it no longer has the data.
+pub fn data_loss<'a>(binding: &VolumeBinding, store: &'a Store) -> Option<&'a NodeProblem> {
+    let description = store.description(binding.node)?;
+    description.problems.iter().find(|problem| {
+        problem.kind == ConditionKind::VolumeMissing
+            && problem.subject == Some(Subject::volume(&binding.name))
+    })
 }

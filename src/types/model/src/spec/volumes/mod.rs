@@ -20,10 +20,12 @@ mod claims;
 pub(crate) mod hidden;
 mod mounted;
 pub(crate) mod second_writer;
+mod standby;
 mod storage;
 mod writers;
 
 pub use claims::{VolumeAccess, VolumeClaim};
+pub use standby::{STANDBY_LABEL, StandbyMode};
 pub(super) use writers::check_storage;
 
 use super::{Mode, Mount, MountKind, ServiceSpec};

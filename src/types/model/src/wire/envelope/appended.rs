@@ -7,6 +7,7 @@ use super::RawValue;
 use crate::record::Value;
 use crate::services::REJECTION_SINCE;
 use crate::volumes::DERIVED_VOLUMES_SINCE;
+use crate::volumes::standby::{STANDBY_SINCE, StandbySupport};
 use crate::wire::codec;
 use serde::de;
 
@@ -23,6 +24,16 @@ impl Value {
                 version: REJECTION_SINCE,
                 bytes: codec::encode_nested(&Some(rejection)),
             }),
+            Value::Volume(binding) if binding.replication.is_some() => Some(RawValue {
+                version: STANDBY_SINCE,
+                bytes: codec::encode_nested(&binding.replication),
+            }),
+            Value::NodeDescription(node) if node.standby_support != StandbySupport::Unknown => {
+                Some(RawValue {
+                    version: STANDBY_SINCE,
+                    bytes: codec::encode_nested(&node.standby_support),
+                })
+            }
             _ => None,
         }
     }
@@ -41,6 +52,14 @@ impl Value {
             Value::Service(service) => {
                 let rest = read_appended(&extension.bytes, &mut service.rejection);
                 (REJECTION_SINCE, rest)
+            }
+            Value::Volume(binding) => {
+                let rest = read_appended(&extension.bytes, &mut binding.replication);
+                (STANDBY_SINCE, rest)
+            }
+            Value::NodeDescription(node) => {
+                let rest = read_appended(&extension.bytes, &mut node.standby_support);
+                (STANDBY_SINCE, rest)
             }
             _ => return Some(extension),
         };

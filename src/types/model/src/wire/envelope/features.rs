@@ -1,7 +1,9 @@
 //! The protocol feature that all members must support before an operator writes a value.
 
 use crate::services::{REJECTION_SINCE, Revision, Service};
-use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
+use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, STANDBY_LABEL};
+use crate::volumes::standby::STANDBY_SINCE;
+use crate::volumes::{HoldPurpose, VolumeBinding};
 use crate::wire::version::Feature;
 
 /// Selects the feature that a write of a `T` needs. It is either one [`Feature`] for all values, or
@@ -28,6 +30,20 @@ pub(super) const RELEASES: Feature = Feature {
     since: crate::stacks::RELEASES_SINCE,
 };
 
+/// An older agent would start a task on an empty volume, or on a former primary.
+const STANDBY: Feature = Feature {
+    name: STANDBY_LABEL,
+    since: STANDBY_SINCE,
+};
+
+pub(super) fn binding_feature(binding: &VolumeBinding) -> Feature {
+    let is_converting = binding.hold.map(|hold| hold.purpose) == Some(HoldPurpose::Convert);
+    if is_converting || binding.replication.is_some() {
+        return STANDBY;
+    }
+    Feature::BASE
+}
+
 /// A leader of version 1 would take an automatic rollback for an operator's, and would run a
 /// completed one-shot task again.
 pub(super) fn service_feature(service: &Service) -> Feature {
@@ -40,8 +56,13 @@ pub(super) fn service_feature(service: &Service) -> Feature {
     }
 }
 
-/// An agent of version 1 cannot parse a spec that has a later label of the backup policy.
+/// An older agent would ignore the label of a standby. One of version 1 cannot parse a spec that has
+/// a later label of the backup policy.
 pub(super) fn revision_feature(revision: &Revision) -> Feature {
+    if revision.spec_json.contains(&format!("\"{STANDBY_LABEL}\"")) {
+        return STANDBY;
+    }
+
     for name in [RESTORE_COMMAND_LABEL, DUMP_VOLUME_LABEL] {
         if revision.spec_json.contains(&format!("\"{name}\"")) {
             return Feature { name, since: 2 };
