@@ -18,7 +18,7 @@ use peer_model::volumes::names::{clean_path, is_anonymous_volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The engine's name of each adopted volume, by its lasting name.
+/// The engine's name of each adopted volume, and of each volume in a primary, by its lasting name.
 pub(crate) type AdoptedVolumes = BTreeMap<String, String>;
 
 /// The anonymous volumes of a task's latest container that has been started.
@@ -77,14 +77,12 @@ impl DockerEngine {
     /// - The volume's name is the lasting name of another volume, which was adopted.
     pub(super) fn lasting_name(&self, engine_name: &str) -> Option<String> {
         let adopted = lock(&self.inner.adopted_volumes);
-        if !is_random_name(engine_name) {
-            return (!adopted.contains_key(engine_name)).then(|| engine_name.to_owned());
+        if let Some((name, _)) = adopted.iter().find(|(_, other)| *other == engine_name) {
+            return Some(name.clone());
         }
 
-        let (name, _) = adopted
-            .iter()
-            .find(|(_, random_name)| *random_name == engine_name)?;
-        Some(name.clone())
+        let is_hidden = is_random_name(engine_name) || adopted.contains_key(engine_name);
+        (!is_hidden).then(|| engine_name.to_owned())
     }
 
     /// Returns true if one of `mounts` is an adopted volume, which must outlive its container.

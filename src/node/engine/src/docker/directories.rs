@@ -59,7 +59,7 @@ fn mount_at(path: &str, target: String) -> HostConfig {
     }
 }
 
-fn mount_existing(path: &str) -> HostConfig {
+pub(super) fn mount_existing(path: &str) -> HostConfig {
     mount_at(path, format!("/{MOUNT_DIR}"))
 }
 

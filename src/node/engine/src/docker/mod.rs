@@ -55,6 +55,7 @@ pub use api_socket::TaskConnection;
 pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};
 pub(crate) use image_ledger::replace_file;
+pub(crate) use volumes::bind_settings;
 
 use super::connect::Sandbox;
 use super::readiness::{ProbeTarget, probe};
@@ -109,6 +110,8 @@ struct Inner {
     /// Locked while the helper container that examines host paths exists.
     path_probe: tokio::sync::Mutex<()>,
     adopted_volumes: Mutex<anonymous_volumes::AdoptedVolumes>,
+    /// The engine's mount namespace, as of the last use.
+    namespace: Mutex<Option<crate::volumes::EngineNamespace>>,
     files: files::MountedFiles,
     content: content::ContentVolumes,
     networks: networks::NetworkState,
@@ -147,6 +150,7 @@ impl DockerEngine {
             helper_creation: tokio::sync::Mutex::default(),
             path_probe: tokio::sync::Mutex::default(),
             adopted_volumes: Mutex::default(),
+            namespace: Mutex::default(),
             files: files::MountedFiles::default(),
             content: content::ContentVolumes::default(),
             networks: networks::NetworkState::default(),

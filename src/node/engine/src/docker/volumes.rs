@@ -11,11 +11,15 @@
 //! volume](super::anonymous_volumes) that has a random name in the engine.
 //!
 //! This file finds, examines and removes volumes. `transfer` reads and writes them, `helpers`
-//! manages the helper containers, and `file_access` checks direct access to the files.
+//! manages the helper containers, `file_access` checks direct access to the files, and `standby` has
+//! the volumes that bind a directory of a standby's copy.
 
 mod file_access;
 mod helpers;
+mod standby;
 mod transfer;
+
+pub(crate) use standby::bind_settings;
 
 use super::cleanup::measure_file_system;
 use super::directories::{identify_directory, writes_to_directory};
@@ -100,7 +104,10 @@ impl DockerEngine {
     /// The inner result is the engine's response.
     async fn inspect_volume(&self, name: &str) -> Result<Result<Volume, Error>, OpError> {
         let client = self.client(CALL_TIMEOUT)?;
-        Ok(client.inspect_volume(&self.engine_name(name)).await)
+        match client.inspect_volume(&self.engine_name(name)).await {
+            Ok(volume) => Ok(Ok(self.resolve_copy(volume).await?)),
+            Err(error) => Ok(Err(error)),
+        }
     }
 
     pub(crate) async fn list_volumes(
@@ -286,15 +293,25 @@ impl DockerEngine {
             return self.clear_directory(&helper, &path).await;
         }
 
-        for user in &volume.users {
-            self.remove(owner, &user.container).await?;
-        }
+        self.remove_users(owner, volume).await?;
 
         let client = self.client(DISK_TIMEOUT)?;
         let removed = client
             .remove_volume(&self.engine_name(&volume.name), None::<RemoveVolumeOptions>)
             .await;
         ignore_already_done(removed)
+    }
+
+    /// Removes the containers that mount a volume.
+    pub(crate) async fn remove_users(
+        &self,
+        owner: ContainerOwner,
+        volume: &LocalVolume,
+    ) -> Result<(), OpError> {
+        for user in &volume.users {
+            self.remove(owner, &user.container).await?;
+        }
+        Ok(())
     }
 }
 

@@ -8,7 +8,7 @@
 
 use super::Volumes;
 use crate::AnyEngine;
-use crate::docker::{DockerEngine, UsedVolumes};
+use crate::docker::UsedVolumes;
 use peer_model::engine::OpError;
 use peer_model::ids::TaskId;
 use peer_model::spec::ServiceSpec;
@@ -49,7 +49,7 @@ impl Volumes {
                     continue;
                 };
 
-                self.adopt_used_volumes(engine, spec, used).await?;
+                self.adopt_used_volumes(spec, used).await?;
                 examined.insert(*task);
             }
             done_services.insert(&spec.name);
@@ -61,7 +61,6 @@ impl Volumes {
     /// Adopts those of one task's volumes whose paths the service keeps.
     async fn adopt_used_volumes(
         &self,
-        engine: &DockerEngine,
         spec: &ServiceSpec,
         used: UsedVolumes,
     ) -> Result<(), OpError> {
@@ -80,7 +79,6 @@ impl Volumes {
                 entries.adopted.insert(name, engine_name);
             })
             .await?;
-            engine.set_adopted_volumes(self.ledger.lock().await.entries.adopted.clone());
         }
         Ok(())
     }

@@ -6,8 +6,14 @@ use peer_model::volumes::{DataLoss, VolumeBinding};
 
 impl Volumes {
     /// Returns why this node does not have the data of `binding`, if there is a reason. The first
-    /// volume that is found under a binding counts as its data from then on.
+    /// volume that is found under a binding counts as its data from then on. A standby that the
+    /// binding names as the primary is promoted.
     pub async fn check_data(&self, binding: &VolumeBinding) -> Result<Option<DataLoss>, OpError> {
+        let named = binding.replication.map(|replication| replication.primary);
+        if let Some(primary) = named.or(self.primary_of(&binding.name).await) {
+            return self.prepare_primary(binding, primary).await;
+        }
+
         let found = self.identify(&binding.name).await?;
 
         let mut ledger = self.ledger.lock().await;

@@ -1,6 +1,6 @@
 //! The ledger of this node's volumes, in a file of the agent's data directory.
 //!
-//! It records three things:
+//! It records four things:
 //!
 //! - The incomplete *copies*, which are volumes that are written from an archive. A *replacement*
 //!   is a copy for which an existing volume of its name was removed.
@@ -8,13 +8,15 @@
 //!   one.
 //! - The volume that has the data of each *binding*, the cluster's record of the node that has a
 //!   volume's data.
+//! - The [copies of standby volumes](super::standby).
 //!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
 //! them, and creating such a marker needs space on a disk that a failed copy may have filled.
 
-use super::VolumeSettings;
+use super::{LocalCopy, VolumeSettings};
 use crate::docker::replace_file;
 use peer_model::time::WallTime;
+use peer_model::volumes::standby::CopyId;
 use peer_model::volumes::{DataLoss, VolumeBinding};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -114,7 +116,7 @@ pub(super) struct IncompleteCopy {
     pub replaced: Option<VolumeSettings>,
 }
 
-/// The content of the ledger. All maps are keyed by the volume's name.
+/// The content of the ledger. A key that is a string is the name of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entries {
     bound: BTreeMap<String, BoundData>,
@@ -122,6 +124,9 @@ pub(super) struct Entries {
     /// The engine's name of each adopted anonymous volume.
     #[serde(default)]
     pub adopted: BTreeMap<String, String>,
+    /// The copies of standby volumes, by their id.
+    #[serde(default)]
+    pub copies: BTreeMap<CopyId, LocalCopy>,
 }
 
 impl Entries {
@@ -138,6 +143,11 @@ impl Entries {
             (Some(_), None) => true,
             (Some(found), Some(id)) => matches!(found, Identity::Copy(other) if other == id),
         }
+    }
+
+    /// Forgets which volume has the data of `name`, because that data was moved on purpose.
+    pub fn forget_data(&mut self, name: &str) {
+        self.bound.remove(name);
     }
 
     /// Returns whether a volume was seen under `binding`.

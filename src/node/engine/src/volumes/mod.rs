@@ -13,7 +13,7 @@
 //! - A *pre-copy* sends a volume's large files while its tasks still run.
 //!
 //! This file finds and removes volumes. `transfer` and `two_passes` copy them, and `bindings`
-//! detects lost data.
+//! detects lost data. `standby` has the volumes with snapshots.
 
 mod adoption;
 mod archive;
@@ -21,6 +21,7 @@ mod bindings;
 mod ledger;
 mod pre_copy;
 mod settings;
+mod standby;
 mod survey;
 mod transfer;
 mod two_passes;
@@ -30,6 +31,11 @@ pub(crate) use archive::{ArchiveScanner, BLOCK_BYTES, Entry, Item};
 pub(crate) use ledger::{FoundVolume, Identity};
 pub use pre_copy::{PreCopy, PreCopyRole};
 pub use settings::VolumeSettings;
+pub(crate) use standby::EngineNamespace;
+pub use standby::{
+    ConversionTarget, CopyRole, FreeSpace, HeldSnapshot, IncomingSnapshot, LocalCopy,
+    OutgoingSnapshot, ReceivedSnapshot, SnapshotHeader, SnapshotId, VolumeUse,
+};
 pub use survey::Survey;
 
 use crate::{AnyEngine, refused};
@@ -146,6 +152,7 @@ pub struct Volumes {
     /// The tasks whose anonymous volumes are already *adopted*: the cluster's name for each is
     /// mapped to the engine's random one.
     examined_tasks: Arc<Mutex<BTreeSet<TaskId>>>,
+    copy_locks: Arc<standby::CopyLocks>,
 }
 
 impl Volumes {
@@ -153,7 +160,7 @@ impl Volumes {
     pub fn new(engine: AnyEngine, owner: ContainerOwner, data_dir: &Path) -> Self {
         let ledger = Ledger::open(data_dir);
         if let AnyEngine::Docker(engine) = &engine {
-            engine.set_adopted_volumes(ledger.entries.adopted.clone());
+            engine.set_adopted_volumes(ledger.entries.engine_names());
         }
 
         Self {
@@ -161,6 +168,7 @@ impl Volumes {
             owner,
             ledger: Arc::new(Mutex::new(ledger)),
             examined_tasks: Arc::default(),
+            copy_locks: Arc::default(),
         }
     }
 
@@ -179,7 +187,11 @@ impl Volumes {
             }
             AnyEngine::Demo(engine) => engine.list_volumes().await?,
         };
-        Ok(self.mark_incomplete(volumes).await)
+
+        let mut volumes = self.mark_incomplete(volumes).await;
+        let ledger = self.ledger.lock().await;
+        volumes.retain(|volume| ledger.entries.is_listed(&volume.name));
+        Ok(volumes)
     }
 
     /// Returns a volume, if it exists.
@@ -310,6 +322,10 @@ impl Volumes {
                 "cannot write to the agent's data directory: {error}"
             )));
         }
+
+        if let AnyEngine::Docker(engine) = &self.engine {
+            engine.set_adopted_volumes(ledger.entries.engine_names());
+        }
         Ok(())
     }
 
@@ -317,6 +333,12 @@ impl Volumes {
     /// any other container mounts it. A missing volume is not an error. This creates nothing in the
     /// engine, so it works on a full disk.
     pub async fn remove(&self, name: &str) -> Result<(), OpError> {
+        self.leave_primary(name).await?;
+        self.remove_plain(name).await
+    }
+
+    /// Like [`Self::remove`], but leaves the data of a volume that is in a primary.
+    async fn remove_plain(&self, name: &str) -> Result<(), OpError> {
         if let Some(volume) = self.find_removable(name).await? {
             self.remove_from_engine(&volume).await?;
         }
@@ -336,7 +358,7 @@ impl Volumes {
     /// as incomplete until [`Self::complete_copy`], even after a crash.
     pub async fn remove_for_replacement(&self, name: &str) -> Result<(), OpError> {
         let Some(volume) = self.find_removable(name).await? else {
-            return Ok(());
+            return self.leave_primary(name).await;
         };
 
         let copy = IncompleteCopy {
@@ -348,7 +370,7 @@ impl Volumes {
         })
         .await?;
 
-        self.remove_from_engine(&volume).await
+        self.remove(name).await
     }
 
     /// Returns a volume, if it exists. Fails unless all its users are stopped containers of tasks.

@@ -4,7 +4,7 @@
 
 use super::archive::ArchiveScanner;
 use super::settings::VolumeSettings;
-use super::{ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Volumes, cancelled};
+use super::{ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Survey, Volumes, cancelled};
 use crate::{AnyEngine, refused};
 use futures_util::StreamExt;
 use hyper::body::Bytes;
@@ -17,7 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// How long the files of a volume are compared with its archive.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
+
 impl Volumes {
     /// Sends the content of an existing volume to `out` as a tar archive. Fails if `out` is closed
     /// before the end. Returns the number of entries below the top directory.
@@ -40,28 +41,7 @@ impl Volumes {
     /// is the result of [`Self::read`], or `None` if the files may have changed since then.
     pub async fn check_archive(&self, name: &str, entries: Option<u64>) -> Result<(), OpError> {
         let survey = self.survey(name, COMPARE_TIMEOUT).await?;
-        if !survey.unreadable.is_empty() {
-            return Err(refused(format!(
-                "volume {name} has files that cannot be read, so its archive is incomplete: {}",
-                survey.unreadable.join(", ")
-            )));
-        }
-
-        if let Some(file) = survey.ambiguous_link {
-            return Err(refused(format!(
-                "the engine's archive of volume {name} confuses hard links in different subvolumes \
-                 or mounts; replace the link {file:?} with a copy"
-            )));
-        }
-
-        match entries {
-            Some(entries) if entries < survey.entries => Err(refused(format!(
-                "the engine omitted {} files of volume {name}; its log names them: journalctl -u \
-                 docker",
-                survey.entries - entries
-            ))),
-            _ => Ok(()),
-        }
+        check_survey(name, survey, entries)
     }
 
     /// Creates a volume from the tar archive in `input`. The volume must not exist. Its state is
@@ -141,6 +121,36 @@ impl Volumes {
     }
 }
 
+/// Fails if `survey` shows that an archive of the volume `name` with these `entries` is incomplete.
+pub(super) fn check_survey(
+    name: &str,
+    survey: Survey,
+    entries: Option<u64>,
+) -> Result<(), OpError> {
+    if !survey.unreadable.is_empty() {
+        return Err(refused(format!(
+            "volume {name} has files that cannot be read, so its archive is incomplete: {}",
+            survey.unreadable.join(", ")
+        )));
+    }
+
+    if let Some(file) = survey.ambiguous_link {
+        return Err(refused(format!(
+            "the engine's archive of volume {name} confuses hard links in different subvolumes \
+                 or mounts; replace the link {file:?} with a copy"
+        )));
+    }
+
+    match entries {
+        Some(entries) if entries < survey.entries => Err(refused(format!(
+            "the engine omitted {} files of volume {name}; its log names them: journalctl -u \
+                 docker",
+            survey.entries - entries
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn stalled() -> OpError {
     OpError::TimedOut(format!(
         "the engine made no progress for {} s",
@@ -149,7 +159,7 @@ fn stalled() -> OpError {
 }
 
 /// Sends an archive to `out`, and checks that it is complete. Returns the number of its entries.
-async fn forward_archive(
+pub(super) async fn forward_archive(
     mut archive: ArchiveStream,
     out: mpsc::Sender<Bytes>,
 ) -> Result<u64, OpError> {

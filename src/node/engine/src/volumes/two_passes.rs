@@ -95,7 +95,7 @@ impl Volumes {
         .await
     }
 
-    fn docker(&self) -> Result<&DockerEngine, OpError> {
+    pub(super) fn docker(&self) -> Result<&DockerEngine, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => Ok(engine),
             AnyEngine::Demo(_) => Err(refused("the demo engine supports no pre-copy")),

@@ -15,7 +15,6 @@ use peer_model::engine::OpError;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use tokio::net::UnixStream;
 
 impl DockerEngine {
     /// Returns why the agent cannot change the files of volumes as a container does, if it cannot.
@@ -26,19 +25,13 @@ impl DockerEngine {
 
         // In a user namespace, the files have other owners.
         let info = self.system_info().await?;
-        let mut features = info.security_options.iter().flatten();
-        if features.any(|feature| matches!(feature.as_str(), "name=userns" | "name=rootless")) {
+        if has_user_namespace(&info) {
             return Ok(Some(
                 "the engine is rootless or uses userns-remap".to_owned(),
             ));
         }
 
-        // With socket activation, this finds systemd, whose mounts the engine normally shares.
-        let connection = UnixStream::connect(&self.inner.socket)
-            .await
-            .map_err(refused)?;
-        let engine_pid = connection.peer_cred().map_err(refused)?.pid();
-
+        let engine_pid = self.pid().await?;
         let directory = volumes_path(&info)?;
         on_disk("examining the volumes", move || {
             Ok(directory_obstacle(&directory).or_else(|| mount_obstacle(&directory, engine_pid)))
@@ -83,9 +76,18 @@ impl DockerEngine {
 
 /// Returns the path of all volumes of the engine that has reported `info`.
 fn volumes_path(info: &SystemInfo) -> Result<PathBuf, OpError> {
+    Ok(data_directory(info)?.join("volumes"))
+}
+
+pub(super) fn has_user_namespace(info: &SystemInfo) -> bool {
+    let mut features = info.security_options.iter().flatten();
+    features.any(|feature| matches!(feature.as_str(), "name=userns" | "name=rootless"))
+}
+
+pub(super) fn data_directory(info: &SystemInfo) -> Result<PathBuf, OpError> {
     let root = info.docker_root_dir.as_deref();
     let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
-    Ok(Path::new(root).join("volumes"))
+    Ok(root.into())
 }
 
 /// Returns why the agent cannot work in this directory of volumes, if it cannot.

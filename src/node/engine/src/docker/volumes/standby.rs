@@ -1,0 +1,105 @@
+//! The engine's part in the [copies of standby volumes](crate::volumes::standby).
+
+use super::{MOUNT_DIR, reader_name};
+use crate::docker::directories::mount_existing;
+use crate::docker::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
+use crate::refused;
+use crate::volumes::{ArchiveStream, EngineNamespace, VolumeSettings};
+use bollard::models::{Volume, VolumeCreateRequest};
+use peer_model::engine::OpError;
+use peer_model::volumes::standby::CopyId;
+use std::path::Path;
+use tokio::net::UnixStream;
+
+/// The driver option with the directory that a volume binds.
+const DEVICE_OPTION: &str = "device";
+
+/// Returns the settings of a volume that binds `directory`. Mounting it fails if that is missing,
+/// and a prune skips it.
+pub(crate) fn bind_settings(directory: &Path) -> VolumeSettings {
+    let device = directory.to_string_lossy();
+    let options = [("type", "none"), ("o", "bind"), (DEVICE_OPTION, &device)];
+
+    VolumeSettings {
+        options: options
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into(),
+        ..VolumeSettings::default()
+    }
+}
+
+impl DockerEngine {
+    /// Returns the process that listens on the engine's socket. With socket activation, that is
+    /// systemd, whose mounts the engine normally shares.
+    pub(super) async fn pid(&self) -> Result<Option<i32>, OpError> {
+        let connection = UnixStream::connect(&self.inner.socket).await;
+        let connection = connection.map_err(|error| OpError::Unreachable(error.to_string()))?;
+        Ok(connection.peer_cred().map_err(refused)?.pid())
+    }
+
+    /// Returns the mount namespace of the running engine.
+    pub(crate) async fn namespace(&self) -> Result<EngineNamespace, OpError> {
+        let pid = self.pid().await?.unwrap_or(0);
+        if let Some(known) = &*lock(&self.inner.namespace)
+            && known.pid == pid
+        {
+            return Ok(known.clone());
+        }
+
+        let info = self.system_info().await?;
+        let namespace = EngineNamespace {
+            pid,
+            has_user_namespace: super::file_access::has_user_namespace(&info),
+            root: super::file_access::data_directory(&info)?,
+        };
+        *lock(&self.inner.namespace) = Some(namespace.clone());
+        Ok(namespace)
+    }
+
+    /// Creates the volume with the engine's name `name`, which binds `directory`. Returns false if
+    /// that volume exists, and binds nothing or something else.
+    pub(crate) async fn bind_volume(&self, name: &str, directory: &Path) -> Result<bool, OpError> {
+        let settings = bind_settings(directory);
+        let client = self.client(CALL_TIMEOUT)?;
+
+        let volume = match client.inspect_volume(name).await {
+            Ok(volume) => volume,
+            Err(_) => {
+                let request = VolumeCreateRequest {
+                    name: Some(name.to_owned()),
+                    driver_opts: Some(settings.options.clone().into_iter().collect()),
+                    ..Default::default()
+                };
+                let created = client.create_volume(request).await;
+                created.map_err(|error| to_op_error(&error))?
+            }
+        };
+        Ok(volume.options.get(DEVICE_OPTION) == settings.options.get(DEVICE_OPTION))
+    }
+
+    /// Makes a volume in a copy look like one that the engine stores in that directory, so that it
+    /// is measured, read and replaced like any other.
+    pub(super) async fn resolve_copy(&self, mut volume: Volume) -> Result<Volume, OpError> {
+        if CopyId::parse_engine_name(&volume.name).is_some()
+            && let Some(directory) = volume.options.get(DEVICE_OPTION)
+        {
+            let directory = self.namespace().await?.reach(Path::new(directory));
+            volume.mountpoint = directory.to_string_lossy().into_owned();
+            volume.options.clear();
+        }
+        Ok(volume)
+    }
+
+    /// Starts to read a directory that stands for `volume`. [`Self::close_volume`] must follow.
+    pub(crate) async fn open_directory(
+        &self,
+        volume: &str,
+        directory: &Path,
+    ) -> Result<ArchiveStream, OpError> {
+        let reader = reader_name(volume);
+        let mount = mount_existing(&directory.to_string_lossy());
+
+        self.create_helper_named(&reader, mount).await?;
+        self.download(&reader, &format!("/{MOUNT_DIR}/."))
+    }
+}
