@@ -171,6 +171,10 @@ impl Startup {
         // The API, on TCP, on the read-only sockets of tasks and on the agent's socket.
         let dependencies = self.api_dependencies(&components, &observers, net, dashboard_link);
         let backups = dependencies.backups.clone();
+        components
+            .services
+            .volumes
+            .start_standbys(dependencies.volumes.clone());
         let api = Api::for_agent(
             &config.api_config(),
             handle.clone(),

@@ -28,6 +28,7 @@ use peer_core::view::{AssignedOperation, Snapshots};
 use peer_model::backups::{BackupJob, Job, OperationOutcome, Stored, Target};
 use peer_model::spec::Consistency;
 use peer_model::units::format_duration;
+use peer_model::volumes::standby::CopyId;
 use peer_restic::{Content, Restic, SnapshotLabels, Upload};
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +74,8 @@ impl OperationError {
 struct Source<'a> {
     name: &'a str,
     node: Endpoint,
+    /// The copy that has the volume, if it has a standby, and with it snapshots.
+    primary: Option<CopyId>,
 }
 
 /// The snapshots of a backup that are made in one way, in the order of their targets.
@@ -284,14 +287,26 @@ impl<'a> OperationRun<'a> {
         for name in job.targets.iter().filter_map(Target::volume) {
             let node = Endpoint::of_volume(&snapshot, name)
                 .map_err(|_| OperationError::SourceLost(name.to_owned()))?;
-            // Both calls fail if the data is lost. `find_source` also requires that the volume is
-            // readable, and that only tasks run on it, because a hold stops nothing else.
-            if job.method.consistency == Consistency::Stop {
-                find_source(&self.context.coordinator, &node, name).await?;
+            let replication = snapshot
+                .volume(name)
+                .and_then(|view| view.binding.replication);
+            let primary = replication.map(|replication| replication.primary);
+            sources.push(Source {
+                name,
+                node,
+                primary,
+            });
+        }
+
+        // Both calls fail if the data is lost. `find_source` also requires that the volume is
+        // readable, and that only tasks run on it, because a hold stops nothing else.
+        let stops_tasks = archives::stops_tasks(job, &sources);
+        for Source { name, node, .. } in &sources {
+            if stops_tasks {
+                find_source(&self.context.coordinator, node, name).await?;
             } else {
-                check_not_lost(&self.context.coordinator, &node, name).await?;
+                check_not_lost(&self.context.coordinator, node, name).await?;
             }
-            sources.push(Source { name, node });
         }
 
         Ok(sources)

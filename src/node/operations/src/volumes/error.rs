@@ -195,6 +195,48 @@ pub enum VolumeError {
          another node"
     )]
     DiskFull(String),
+    #[error(
+        "volume {0} has no standby; set the service label peer.standby=manual, or move it with: \
+         peer volume move {0} NODE"
+    )]
+    NoStandby(String),
+    #[error(
+        "{host} cannot send the last writes of volume {volume}, and the copy on {standby} is {age} \
+         old; to continue without the later writes, make sure that its task on {host} cannot run, \
+         for example by switching that machine off, and add --force"
+    )]
+    FailoverNeedsForce {
+        volume: String,
+        host: String,
+        standby: String,
+        age: String,
+    },
+    #[error(
+        "{host} is down, so volume {volume} cannot be read; start that node, or continue with the \
+         standby: peer volume failover {volume}"
+    )]
+    PrimaryDown { volume: String, host: String },
+    #[error("{host} cannot send volume {volume}, and {problem}")]
+    NoUsableStandby {
+        volume: String,
+        host: String,
+        problem: String,
+    },
+    #[error("{host} cannot have a standby volume, because {reason}")]
+    NoStandbySupport { host: String, reason: String },
+    #[error(
+        "{host} cannot get a copy of volume {volume}: {reason}; the volume has not moved, and \
+         `peer status` shows more"
+    )]
+    StandbyFailed {
+        volume: String,
+        host: String,
+        reason: String,
+    },
+    #[error("the standby has no disk space for the snapshot")]
+    StandbyFull,
+    #[error("its bindings name another primary, epoch or standby")]
+    OtherEpoch,
     #[error("the checksum of the received data differs from the sender's; repeat the command")]
     Checksum,
     #[error("cannot read the archive: {0}")]
@@ -220,6 +262,38 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
+    /// Returns the error of a failover to a node without a complete standby. `standby_hosts` are the
+    /// nodes that have one, and `host` is that of the lost primary.
+    pub fn no_usable_standby(volume: &str, host: &str, standby_hosts: Vec<String>) -> Self {
+        let problem = match standby_hosts.first() {
+            Some(standby) => format!(
+                "the selected node has no copy of it; run: peer volume failover {volume} {standby}"
+            ),
+            None => format!(
+                "no available node has a complete copy of it; start {host} or the standby's node, \
+                 or restore a backup with: peer volume restore {volume}"
+            ),
+        };
+
+        Self::NoUsableStandby {
+            volume: volume.to_owned(),
+            host: host.to_owned(),
+            problem,
+        }
+    }
+
+    /// Returns true if the cause is other work or a brief outage, and not the volume or its node.
+    pub fn may_end_soon(&self) -> bool {
+        matches!(
+            self,
+            Self::Request(_)
+                | Self::Busy(_)
+                | Self::HoldLost(_)
+                | Self::JobRunning { .. }
+                | Self::Engine(OpError::Unreachable(_))
+        )
+    }
+
     /// Adds the hostname to an error that came from a connection to that node.
     pub fn on_node(self, host: &str) -> Self {
         match self {
@@ -288,6 +362,10 @@ impl From<VolumeError> for OperationError {
             | Exists { .. }
             | DestinationHasData { .. }
             | NoCopy { .. }
+            | NoStandby(_)
+            | FailoverNeedsForce { .. }
+            | NoUsableStandby { .. }
+            | NoStandbySupport { .. }
             | ReleaseOfAvailable { .. }
             | ReleaseWithCopies { .. }
             | RestoreOfAvailable { .. }

@@ -192,7 +192,7 @@ impl VolumeService {
 
     /// Returns the bindings that name this node. With `task`, only those of the volumes that this
     /// task mounts.
-    async fn local_bindings(
+    pub(super) async fn local_bindings(
         &self,
         task: Option<TaskId>,
     ) -> Result<Vec<VolumeBinding>, RequestError> {

@@ -20,6 +20,7 @@ use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
 use peer_model::volumes::HoldPurpose;
+use peer_model::volumes::standby::{CompleteStandby, StandbyChange};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,6 +229,25 @@ impl Holds {
             volumes,
             change: VolumeChange::Bind(node),
         };
+        check_write_under_hold(first, self.coordinator.agent.request(request).await)
+    }
+
+    /// Like [`Self::bind_all`], for a move in which the `standbys` on `node` become primaries.
+    pub async fn hand_over(
+        &self,
+        node: NodeId,
+        standbys: Vec<CompleteStandby>,
+    ) -> Result<(), VolumeError> {
+        let mut volumes = Vec::new();
+        for (name, held) in &self.held {
+            let version = held.version;
+            let version = version.ok_or_else(|| VolumeError::HoldLost(name.clone()))?;
+            volumes.push((name.clone(), version));
+        }
+
+        let first = self.held.keys().next().map_or("", String::as_str);
+        let change = StandbyChange::HandOver { node, standbys };
+        let request = Request::UpdateStandby { volumes, change };
         check_write_under_hold(first, self.coordinator.agent.request(request).await)
     }
 

@@ -11,6 +11,7 @@
 //! - `existing` finds the data that a node has from before a service.
 //! - `server` executes requests on this node's engine, and `guard` detects lost data on it.
 //! - `protocol` defines the messages between the two.
+//! - `standby` converts standby volumes, and keeps their copies.
 //!
 //! A move never changes the source. The binding changes last, and only if the hold under which the
 //! copy was made is still in force.
@@ -25,6 +26,7 @@ pub(crate) mod placement;
 pub(crate) mod protocol;
 mod server;
 mod space;
+mod standby;
 pub mod transfer;
 
 pub use coordinator::Coordinator;
@@ -61,6 +63,11 @@ pub struct VolumeService {
     net: Net,
     /// The volumes that a request is reading or writing.
     locks: NameLocks,
+    /// The volumes that are being converted, or whose copies are being cleaned up.
+    conversions: NameLocks,
+    /// The volumes for which a container is being created, or that a conversion is switching.
+    container_creation: NameLocks,
+    standby_progress: Arc<standby::Progress>,
     /// The result of the latest check of the bound volumes.
     losses: Arc<Mutex<protocol::Losses>>,
     running: Arc<Semaphore>,
@@ -83,6 +90,9 @@ impl VolumeService {
             agent,
             net,
             locks: NameLocks::default(),
+            conversions: NameLocks::default(),
+            container_creation: NameLocks::default(),
+            standby_progress: Arc::default(),
             losses: Arc::default(),
             running,
             stop,
@@ -103,6 +113,7 @@ impl VolumeService {
 
         // Unlike `remove`, this also forgets an interrupted import, which would block the name.
         self.volumes.abandon_replacement(name).await?;
+        self.volumes.delete_from_all_copies(name).await?;
         Ok(self.volumes.remove(&server::staged_name(name)).await?)
     }
 

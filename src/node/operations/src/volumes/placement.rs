@@ -5,7 +5,7 @@
 
 mod group;
 
-pub use group::group;
+pub use group::{group, same_set};
 
 use super::VolumeError;
 use super::protocol::Endpoint;
@@ -215,6 +215,15 @@ impl Endpoint {
         }
 
         let host = view.hostname.clone();
+        let endpoint = snapshot.node(view.binding.node).and_then(Self::of);
+        let has_standby = view
+            .standby
+            .as_ref()
+            .is_some_and(|standby| !standby.usable.is_empty());
+        if endpoint.is_none() && has_standby {
+            return Err(VolumeError::PrimaryDown { volume, host });
+        }
+
         match snapshot.node(view.binding.node) {
             Some(node) => Self::of(node).ok_or(VolumeError::SourceDown { volume, host }),
             None => Err(VolumeError::SourceRemoved { volume, host }),

@@ -18,12 +18,13 @@
 use super::VolumeError;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use peer_engine::volumes::{LocalVolume, PreCopyRole, VolumeSettings};
+use peer_engine::volumes::{LocalVolume, PreCopyRole, SnapshotHeader, SnapshotId, VolumeSettings};
 use peer_model::backups::RepositoryAccess;
 use peer_model::ids::NodeId;
 use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::Hlc;
 use peer_model::volumes::DataLoss;
+use peer_model::volumes::standby::CopyId;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -101,6 +102,31 @@ pub enum Request {
         access: RepositoryAccess,
         id: String,
     },
+    /// Requests [`Message::Snapshot`], which is followed by the stream of `btrfs send` as an archive.
+    Snapshot(SnapshotRequest),
+    /// Makes the server's standby of `primary` receive a snapshot under these `holds`. The response
+    /// is [`Message::CaughtUp`].
+    CatchUp {
+        primary: CopyId,
+        holds: Vec<(String, Hlc)>,
+    },
+    /// Requests one archive for each of these volumes, all from one snapshot of their primary.
+    ReadSnapshot(Vec<String>),
+}
+
+/// The parameters of [`Request::Snapshot`]. The server rejects them unless its bindings have the
+/// same primary, epoch and standby.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SnapshotRequest {
+    pub primary: CopyId,
+    pub epoch: u64,
+    /// The client's node.
+    pub standby: NodeId,
+    /// The snapshot that the client has. If the server has it too, it sends only the changes.
+    pub parent: Option<SnapshotId>,
+    /// For a handover, the version of the hold on each volume. The server first waits until no task
+    /// uses them.
+    pub holds: Vec<(String, Hlc)>,
 }
 
 /// The size of a volume, and the space on its node.
@@ -170,6 +196,10 @@ pub enum Message {
     PreCopied(u64),
     /// Why the server cannot have the requested role in a pre-copy, if it cannot.
     PreCopyObstacle(Option<String>),
+    /// Describes the snapshot whose stream follows.
+    Snapshot(SnapshotHeader),
+    /// This standby has the requested snapshot on disk.
+    CaughtUp(CopyId),
 }
 
 /// The size and the checksum of an archive.
@@ -496,6 +526,24 @@ mod tests {
                     id: "4f1c".into(),
                 },
             ),
+            (
+                "Snapshot",
+                Request::Snapshot(SnapshotRequest {
+                    primary: CopyId(1_009),
+                    epoch: 2,
+                    standby: NodeId::from_u128(0x0102),
+                    parent: Some(SnapshotId(1_010)),
+                    holds: vec![("data".into(), Hlc(1_011))],
+                }),
+            ),
+            (
+                "CatchUp",
+                Request::CatchUp {
+                    primary: CopyId(1_009),
+                    holds: vec![("data".into(), Hlc(1_011))],
+                },
+            ),
+            ("ReadSnapshot", Request::ReadSnapshot(vec!["data".into()])),
         ];
         let user = VolumeUser {
             container: "web.1".into(),
@@ -517,6 +565,15 @@ mod tests {
                 "PreCopyObstacle",
                 Message::PreCopyObstacle(Some("zfs".into())),
             ),
+            (
+                "Snapshot",
+                Message::Snapshot(SnapshotHeader {
+                    id: SnapshotId(1_010),
+                    volumes: [("data".into(), peer_model::time::WallTime(1_012))].into(),
+                    full_bytes: 1_013,
+                }),
+            ),
+            ("CaughtUp", Message::CaughtUp(CopyId(1_009))),
             ("Progress", Message::Progress(1_003)),
             (
                 "End",

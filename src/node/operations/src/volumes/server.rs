@@ -3,7 +3,8 @@
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
 //!
-//! `read` sends the archive of a volume, and `write` receives one.
+//! `read` sends the archive of a volume, and `write` receives one. `snapshots` sends those of a
+//! standby volume.
 //!
 //! # Terms
 //!
@@ -15,6 +16,7 @@
 //! - A *pre-copy* is a first pass over the files. Its hold lets the tasks run.
 
 mod read;
+mod snapshots;
 mod write;
 
 use super::locks::NameGuard;
@@ -43,12 +45,12 @@ pub const QUEUE_CAPACITY: usize = 4;
 /// transport needs to detect that the other request's client has died.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the engine may still list a container as running after its task has stopped.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The start of the name of a volume that holds an upload until it replaces another volume.
 pub const STAGING_PREFIX: &str = "peer-import.";
 /// How a server's errors refer to its node. The client adds the hostname.
-const THIS_NODE: &str = "that node";
+pub(super) const THIS_NODE: &str = "that node";
 
 /// Executes the request on a connection, and sends progress messages in the meantime.
 pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
@@ -156,6 +158,16 @@ impl Session<'_> {
                 let obstacle = volumes.pre_copy_obstacle(role).await?;
                 Ok(Message::PreCopyObstacle(obstacle))
             }
+            Request::Snapshot(request) => self.send_snapshot(&request).await.map(Message::End),
+            Request::CatchUp { primary, holds } => {
+                let standby = self.service.catch_up(primary, holds).await?;
+                Ok(Message::CaughtUp(standby))
+            }
+            Request::ReadSnapshot(names) => self.read_snapshot(&names).await.map(Message::End),
+            // A snapshot is consistent, unlike the files of a volume in use.
+            Request::Read { name, hold: None } if volumes.primary_of(&name).await.is_some() => {
+                self.read_snapshot(&[name]).await.map(Message::End)
+            }
             Request::Read { name, hold } => {
                 let _guard = self.lock(&name).await?;
                 self.read(&name, hold).await.map(Message::End)
@@ -186,16 +198,34 @@ impl Session<'_> {
         guard.ok_or_else(|| VolumeError::Busy(name.to_owned()))
     }
 
+    async fn binding(&self, name: &str) -> Result<Option<VolumeView>, VolumeError> {
+        let volumes = self
+            .service
+            .agent
+            .query(|core| core.query().volumes())
+            .await?;
+        Ok(volumes.into_iter().find(|view| view.binding.name == name))
+    }
+
+    async fn send(&self, message: Message) -> Result<(), VolumeError> {
+        self.out
+            .send(message)
+            .await
+            .map_err(|_| VolumeError::Cancelled)
+    }
+}
+
+impl VolumeService {
     /// Returns a volume once no running container mounts it, or `None` if it does not exist. Fails
     /// if a container still runs after `max_wait`.
-    async fn find_stopped(
+    pub(super) async fn find_stopped(
         &self,
         name: &str,
         max_wait: Duration,
     ) -> Result<Option<LocalVolume>, VolumeError> {
         let deadline = Instant::now() + max_wait;
         loop {
-            let volume = self.service.volumes.find(name).await?;
+            let volume = self.volumes.find(name).await?;
             let Some(user) = volume
                 .iter()
                 .flat_map(|volume| &volume.users)
@@ -213,22 +243,6 @@ impl Session<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    async fn binding(&self, name: &str) -> Result<Option<VolumeView>, VolumeError> {
-        let volumes = self
-            .service
-            .agent
-            .query(|core| core.query().volumes())
-            .await?;
-        Ok(volumes.into_iter().find(|view| view.binding.name == name))
-    }
-
-    async fn send(&self, message: Message) -> Result<(), VolumeError> {
-        self.out
-            .send(message)
-            .await
-            .map_err(|_| VolumeError::Cancelled)
     }
 }
 

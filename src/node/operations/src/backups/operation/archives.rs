@@ -1,13 +1,16 @@
 //! The archives of a backup, which have the files of volumes.
 //!
 //! Either the tasks are stopped for the copy, or they keep running between a *pre-command* and a
-//! *post-command*, which the operator has set.
+//! *post-command*, which the operator has set. Volumes with a standby are read from a snapshot, which
+//! is consistent without a stop.
 
 use super::{OperationError, OperationRun, Source};
 use crate::backups::command::TaskCommand;
 use crate::backups::command_error::CommandError;
 use crate::volumes::hold::Holds;
-use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request, unexpected_message};
+use crate::volumes::protocol::{
+    ArchiveItem, ArchiveReceiver, MessageReader, Request, unexpected_message,
+};
 use peer_core::io::VolumeChange;
 use peer_model::backups::BackupJob;
 use peer_model::limits::POST_COMMAND_TIMEOUT;
@@ -23,6 +26,19 @@ const POST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long those attempts continue. The repository is blocked in the meantime.
 const POST_COMMAND_RETRY_TIME: Duration = Duration::from_secs(2 * 60);
 
+/// Returns true if `job` stops the tasks of `sources` for its copy.
+pub(super) fn stops_tasks(job: &BackupJob, sources: &[Source<'_>]) -> bool {
+    job.method.consistency == Consistency::Stop && !share_snapshots(sources)
+}
+
+/// Returns true if one snapshot has all of the `sources`.
+fn share_snapshots(sources: &[Source<'_>]) -> bool {
+    let Some(primary) = sources.first().and_then(|source| source.primary) else {
+        return false;
+    };
+    sources.iter().all(|source| source.primary == Some(primary))
+}
+
 impl OperationRun<'_> {
     /// Copies the files of `sources`. Beside a dump, they are copied while the task runs.
     pub(super) async fn write_archives(
@@ -31,7 +47,7 @@ impl OperationRun<'_> {
         sources: &[Source<'_>],
         uploads: &mut [Upload],
     ) -> Result<(), OperationError> {
-        if job.method.consistency == Consistency::Stop {
+        if stops_tasks(job, sources) {
             let mut holds = Holds::new(self.context.coordinator.clone());
             let written = self.write_stopped(sources, uploads, &mut holds).await;
             holds.resume().await;
@@ -56,12 +72,12 @@ impl OperationRun<'_> {
         uploads: &mut [Upload],
         holds: &mut Holds,
     ) -> Result<(), OperationError> {
-        for Source { name, node } in sources {
+        for Source { name, node, .. } in sources {
             holds
                 .acquire(name, Some(node.node), HoldPurpose::Backup)
                 .await?;
         }
-        for Source { name, node } in sources {
+        for Source { name, node, .. } in sources {
             self.cancellable(holds.wait_stopped(name, node.node, || {}))
                 .await?;
         }
@@ -88,6 +104,10 @@ impl OperationRun<'_> {
             result.map_err(|error| OperationError::Command("pre-command", error))?;
         }
 
+        if share_snapshots(sources) {
+            return self.copy_snapshot(sources, uploads).await;
+        }
+
         for (source, upload) in sources.iter().zip(uploads) {
             match self.copy_volume(source, None, upload).await {
                 Err(OperationError::Volume(error)) => return Err(OperationError::LiveCopy(error)),
@@ -111,19 +131,24 @@ impl OperationRun<'_> {
             .node
             .send(&*self.context.coordinator.nodes, request)
             .await?;
-        let mut archive = ArchiveReceiver::new(&mut connection.reader);
+        store_archive(source, &mut connection.reader, upload).await
+    }
 
-        loop {
-            match archive
-                .next()
-                .await
-                .map_err(|error| error.on_node(&source.node.host))?
-            {
-                ArchiveItem::Part(part) => upload.write(&part).await?,
-                ArchiveItem::PreCopied(_) => return Err(unexpected_message().into()),
-                ArchiveItem::End(_) => return Ok(()),
-            }
+    /// Copies all `sources` from one snapshot.
+    async fn copy_snapshot(
+        &self,
+        sources: &[Source<'_>],
+        uploads: &mut [Upload],
+    ) -> Result<(), OperationError> {
+        let names = sources.iter().map(|source| source.name.to_owned());
+        let request = Request::ReadSnapshot(names.collect());
+        let nodes = &*self.context.coordinator.nodes;
+        let mut connection = sources[0].node.send(nodes, request).await?;
+
+        for (source, upload) in sources.iter().zip(uploads) {
+            store_archive(source, &mut connection.reader, upload).await?;
         }
+        Ok(())
     }
 
     /// Runs the post-command, if there is one.
@@ -153,6 +178,27 @@ impl OperationRun<'_> {
                 return result;
             }
             sleep(POST_COMMAND_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Passes the next archive of `reader` to `upload`.
+async fn store_archive(
+    source: &Source<'_>,
+    reader: &mut MessageReader,
+    upload: &mut Upload,
+) -> Result<(), OperationError> {
+    let mut archive = ArchiveReceiver::new(reader);
+
+    loop {
+        match archive
+            .next()
+            .await
+            .map_err(|error| error.on_node(&source.node.host))?
+        {
+            ArchiveItem::Part(part) => upload.write(&part).await?,
+            ArchiveItem::PreCopied(_) => return Err(unexpected_message().into()),
+            ArchiveItem::End(_) => return Ok(()),
         }
     }
 }

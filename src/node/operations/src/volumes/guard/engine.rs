@@ -8,12 +8,18 @@
 //! *adopts* anonymous volumes: it maps the name in each binding to Docker's random name.
 
 use crate::volumes::VolumeService;
+use crate::volumes::locks::NameGuard;
 use peer_engine::{AnyEngine, ChangeStream, Engine, LiveRestoreStream};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
 use peer_model::ids::TaskId;
 use peer_model::volumes::VolumeBinding;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long the creation of a container waits for a conversion, or for another one on its volumes.
+const CREATION_WAIT: Duration = Duration::from_secs(10);
 
 /// An engine that creates no container on a volume that lacks its data.
 pub struct GuardedEngine {
@@ -41,8 +47,12 @@ impl Engine for GuardedEngine {
     }
 
     async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
+        let mut _no_conversion = Vec::new();
         match &op {
-            EngineOp::Create(plan) => self.check_create(plan).await?,
+            EngineOp::Create(plan) => {
+                _no_conversion = self.lock_volumes(plan).await?;
+                self.check_create(plan).await?;
+            }
             EngineOp::Start { .. } => self.record_new_data().await?,
             EngineOp::Remove { .. } => self.service.adopt_anonymous_volumes().await?,
             _ => {}
@@ -69,6 +79,28 @@ impl Engine for GuardedEngine {
 }
 
 impl GuardedEngine {
+    /// Keeps a conversion from switching the bound volumes of `plan` to other storage.
+    async fn lock_volumes(&self, plan: &ContainerPlan) -> Result<Vec<NameGuard>, OpError> {
+        if plan.spec.container.mounts.is_empty() && !plan.keeps_anonymous_volumes {
+            return Ok(Vec::new());
+        }
+
+        // A common order keeps two creations from blocking each other.
+        let bindings = self.bindings(Some(plan.task)).await?;
+        let names = BTreeSet::from_iter(bindings.into_iter().map(|binding| binding.name));
+
+        let mut guards = Vec::new();
+        for name in names {
+            let guard = self
+                .service
+                .container_creation
+                .lock(&name, CREATION_WAIT)
+                .await;
+            guards.push(guard.ok_or_else(|| OpError::Busy(format!("volume {name} is in use")))?);
+        }
+        Ok(guards)
+    }
+
     /// Fails if a volume of `plan` is incomplete, is bound and has lost its data, or has a writer
     /// that the executor cannot see.
     async fn check_create(&self, plan: &ContainerPlan) -> Result<(), OpError> {

@@ -11,7 +11,7 @@ use peer_model::volumes::names::are_nested;
 use std::collections::BTreeSet;
 
 /// Returns `volume` and the bound volumes that must be on the same node, because a task mounts
-/// both, or because one directory is inside the other.
+/// both, because one directory is inside the other, or because they share a standby.
 pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a VolumeView> {
     let mount_sets = volumes_by_slot(snapshot);
 
@@ -26,7 +26,9 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
             .filter(|names| names.contains(&member.binding.name))
             .flatten();
         let nested = nested_directories(snapshot, member);
-        for name in mounted_together.chain(nested) {
+        let copied_together = same_set(snapshot, member).into_iter();
+        let copied_together = copied_together.map(|view| &view.binding.name);
+        for name in mounted_together.chain(nested).chain(copied_together) {
             let is_new = group.iter().all(|known| known.binding.name != *name);
             if is_new && let Some(other) = snapshot.volume(name) {
                 group.push(other);
@@ -35,6 +37,19 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
     }
 
     group
+}
+
+/// Returns the volumes that have the same primary as `volume`, or none if it has no standby.
+pub fn same_set<'a>(snapshot: &'a Snapshot, volume: &VolumeView) -> Vec<&'a VolumeView> {
+    let Some(replication) = volume.binding.replication else {
+        return Vec::new();
+    };
+
+    let has_same_primary = |view: &&VolumeView| {
+        let other = view.binding.replication;
+        other.is_some_and(|other| other.primary == replication.primary)
+    };
+    snapshot.volumes.iter().filter(has_same_primary).collect()
 }
 
 /// Returns the names of the bound directories on the node of `volume` that are inside it or that

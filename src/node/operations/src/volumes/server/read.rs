@@ -29,8 +29,7 @@ impl Session<'_> {
         hold: Option<Hlc>,
     ) -> Result<Checksum, VolumeError> {
         if let Some(version) = hold {
-            self.wait_for_hold(name, version, HOLD_TIMEOUT).await?;
-            self.wait_for_disk(name).await?;
+            self.wait_until_stopped(name, version).await?;
         }
 
         let is_live = hold.is_none();
@@ -38,7 +37,7 @@ impl Session<'_> {
         let found = if is_live {
             volumes.find(name).await?
         } else {
-            self.find_stopped(name, EXIT_TIMEOUT).await?
+            self.service.find_stopped(name, EXIT_TIMEOUT).await?
         };
         check_readable(found, name, THIS_NODE)?;
 
@@ -49,7 +48,7 @@ impl Session<'_> {
 
         if !is_live {
             // A container that is not a task may have started in the meantime.
-            self.find_stopped(name, Duration::ZERO).await?;
+            self.service.find_stopped(name, Duration::ZERO).await?;
         }
 
         // The files of a volume in use can change, so their number cannot be compared.
@@ -78,7 +77,7 @@ impl Session<'_> {
             .await?;
         self.wait_for_disk(name).await?;
         check_readable(
-            self.find_stopped(name, EXIT_TIMEOUT).await?,
+            self.service.find_stopped(name, EXIT_TIMEOUT).await?,
             name,
             THIS_NODE,
         )?;
@@ -87,8 +86,18 @@ impl Session<'_> {
             .await?;
 
         // A container that is not a task may have started in the meantime.
-        self.find_stopped(name, Duration::ZERO).await?;
+        self.service.find_stopped(name, Duration::ZERO).await?;
         Ok(hasher.finish())
+    }
+
+    /// Waits until the hold with this `version` has stopped the volume's tasks for good.
+    pub(super) async fn wait_until_stopped(
+        &self,
+        name: &str,
+        version: Hlc,
+    ) -> Result<(), VolumeError> {
+        self.wait_for_hold(name, version, HOLD_TIMEOUT).await?;
+        self.wait_for_disk(name).await
     }
 
     /// Waits until this node has the hold and no task that uses the volume. The coordinator may not
@@ -159,7 +168,7 @@ impl Session<'_> {
     }
 
     /// Sends the parts that `read` produces to the client, and returns its result.
-    async fn send_archive<T, F: Future<Output = Result<T, OpError>>>(
+    pub(super) async fn send_archive<T, F: Future<Output = Result<T, OpError>>>(
         &self,
         hasher: &mut Hasher,
         read: impl FnOnce(mpsc::Sender<Bytes>) -> F,

@@ -81,7 +81,7 @@ impl Session<'_> {
             return Err(VolumeError::HoldLost(name.to_owned()));
         }
 
-        let existing = self.find_stopped(name, EXIT_TIMEOUT).await?;
+        let existing = self.service.find_stopped(name, EXIT_TIMEOUT).await?;
         if let Some(volume) = &existing {
             check_replaceable(volume, THIS_NODE, request.replace)?;
         }

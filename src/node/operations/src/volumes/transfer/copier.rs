@@ -92,6 +92,11 @@ impl<'t> Copier<'t> {
             let route = match &copy.source {
                 Source::Node(source) => self.route_from(source),
                 Source::Parent(_) => continue,
+                // The last snapshot follows when all of its volumes have stopped.
+                Source::Standby { .. } => {
+                    self.wait_stopped(holds, copy).await?;
+                    continue;
+                }
                 Source::Upload => DataRoute::Upload(uploads.next()),
                 // The destination already has the data, so nothing is written.
                 Source::Destination => {
@@ -125,12 +130,13 @@ impl<'t> Copier<'t> {
         }
 
         // This runs beside the writes, whose second passes wait for the stop.
+        let write_count = writes.len();
         let stopping = async {
             // This cannot fail, because the sender outlives it.
             let _ = self
                 .pre_copied
                 .subscribe()
-                .wait_for(|count| *count >= copies.len())
+                .wait_for(|count| *count >= write_count)
                 .await;
 
             self.check_plan_again().await?;
@@ -201,7 +207,7 @@ impl<'t> Copier<'t> {
         // An import does not wait for other nodes. They may be down, and their data is unused.
         let node = match &copy.source {
             Source::Node(source) => source.node,
-            Source::Parent(node) => *node,
+            Source::Parent(node) | Source::Standby { node, .. } => *node,
             Source::Upload | Source::Destination => self.transfer.destination.node,
         };
 

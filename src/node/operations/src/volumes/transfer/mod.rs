@@ -5,6 +5,7 @@
 //!
 //! `plan_move` and `plan_import` check a [`Transfer`], and this module runs it. `copier` writes its
 //! volumes, and `queries` has the requests that copy no data. `export` reads a volume for a client.
+//! `standby` has the steps for the volumes whose standby takes over.
 //!
 //! # Terms
 //!
@@ -20,6 +21,7 @@ mod export;
 mod plan_import;
 mod plan_move;
 mod queries;
+mod standby;
 
 pub use export::{ExportItem, start_export};
 pub use plan_move::plan_drain;
@@ -37,7 +39,9 @@ use peer_engine::volumes::VolumeSettings;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::volumes::HoldPurpose;
+use peer_model::volumes::standby::CopyId;
 use queries::query;
+use standby::ForcedFailover;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -55,6 +59,15 @@ pub struct Transfer {
     replace: bool,
     copies: Vec<PlannedCopy>,
     pre_copy: PreCopyPlan,
+    method: Method,
+}
+
+/// How a [`Transfer`] gets the data to its destination.
+enum Method {
+    /// It holds the volumes, and takes each from its [`Source`].
+    UnderHold,
+    /// The destination continues with the standby that it has.
+    ForcedFailover(ForcedFailover),
 }
 
 /// Whether a [`Transfer`] copies most files before the tasks stop.
@@ -80,6 +93,8 @@ struct PlannedCopy {
 enum Source {
     /// The node that the volume is bound to.
     Node(Endpoint),
+    /// The standby on the destination, which follows this `primary` on `node`.
+    Standby { primary: CopyId, node: NodeId },
     /// The copy of a directory above the volume, which is on this node too.
     Parent(NodeId),
     /// The client's archive.
@@ -159,10 +174,17 @@ impl Transfer {
         uploads: &mut [Upload],
         reports: &mpsc::Sender<TransferReport>,
     ) -> Result<(), VolumeError> {
+        if let Method::ForcedFailover(failover) = &self.method {
+            return self.force_failover(failover, coordinator, reports).await;
+        }
+        self.synchronize_standbys(coordinator, reports).await?;
+
         for copy in &self.copies {
             let purpose = match copy.source {
-                Source::Node(_) if self.has_pre_copy() => HoldPurpose::PreCopy,
-                Source::Node(_) | Source::Parent(_) => HoldPurpose::Move,
+                Source::Node(_) | Source::Standby { .. } if self.has_pre_copy() => {
+                    HoldPurpose::PreCopy
+                }
+                Source::Node(_) | Source::Standby { .. } | Source::Parent(_) => HoldPurpose::Move,
                 Source::Upload => HoldPurpose::Import,
                 Source::Destination => HoldPurpose::Rebind,
             };
@@ -206,7 +228,15 @@ impl Transfer {
             replaced.map_err(|error| error.on_node(&self.destination.host))?;
         }
 
-        holds.bind_all(self.destination.node).await?;
+        let standbys = self.complete_standbys(coordinator, holds).await;
+        let standbys = standbys.map_err(VolumeError::for_unfinished_move)?;
+        if standbys.is_empty() {
+            holds.bind_all(self.destination.node).await?;
+        } else {
+            holds.hand_over(self.destination.node, standbys).await?;
+            self.report_promotions(reports);
+        }
+
         self.commit_copies(coordinator).await;
         Ok(())
     }
@@ -258,7 +288,7 @@ impl Transfer {
     fn reads_volumes(&self) -> bool {
         self.copies
             .iter()
-            .any(|copy| matches!(copy.source, Source::Node(_)))
+            .any(|copy| matches!(copy.source, Source::Node(_) | Source::Standby { .. }))
     }
 
     /// Logs the result, and returns the last report for the client.

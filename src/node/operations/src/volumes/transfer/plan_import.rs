@@ -5,7 +5,7 @@
 //! volume.
 
 use super::queries::find;
-use super::{PlannedCopy, PreCopyPlan, Source, Transfer, upload_stalled};
+use super::{Method, PlannedCopy, PreCopyPlan, Source, Transfer, upload_stalled};
 use crate::volumes::placement::check_node;
 use crate::volumes::protocol::IDLE_TIMEOUT;
 use crate::volumes::server::{check_replaceable, needs_staging};
@@ -119,6 +119,7 @@ impl Transfer {
             replace,
             copies,
             pre_copy: PreCopyPlan::NotApplicable,
+            method: Method::UnderHold,
         })
     }
 

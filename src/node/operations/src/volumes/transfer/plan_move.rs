@@ -8,10 +8,12 @@
 //! temporary name until it is complete and replaces the volume.
 
 use super::queries::{check_copy, check_not_lost, find, find_source, losses, pre_copy_obstacle};
-use super::{MAX_CANDIDATES, PlannedCopy, PreCopyPlan, Source, Transfer};
+use super::{MAX_CANDIDATES, Method, PlannedCopy, PreCopyPlan, Source, Transfer};
 use crate::Snapshot;
 use crate::volumes::hold::check_interruptible;
-use crate::volumes::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
+use crate::volumes::placement::{
+    PlannedTask, check_node, group, rank_nodes, scheduler_nodes, services_of_all,
+};
 use crate::volumes::protocol::Endpoint;
 use crate::volumes::server::{check_replaceable, needs_staging};
 use crate::volumes::space::{NewCopy, SpacePlan};
@@ -23,6 +25,7 @@ use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::volumes::DataLoss;
 use peer_model::volumes::names::{directory_of, is_inside};
+use peer_model::volumes::standby::CopyId;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -98,6 +101,7 @@ impl Transfer {
             replace: false,
             copies,
             pre_copy: PreCopyPlan::NotApplicable,
+            method: Method::UnderHold,
         })
     }
 }
@@ -172,7 +176,17 @@ impl<'a> MovePlanner<'a> {
     /// Returns the other nodes that can run the tasks of `bound` and its group, best first.
     fn destinations(&self, bound: &VolumeView) -> Vec<Endpoint> {
         let volumes = group(self.snapshot, bound);
-        rank_nodes(self.snapshot, &volumes, &[&bound.binding.name], &self.tasks)
+        let mut candidates =
+            rank_nodes(self.snapshot, &volumes, &[&bound.binding.name], &self.tasks);
+
+        // A standby already has the data.
+        let standbys = volumes
+            .iter()
+            .filter_map(|view| view.standby.as_ref()?.node);
+        let standbys: BTreeSet<NodeId> = standbys.collect();
+        candidates.sort_by_key(|candidate| !standbys.contains(&candidate.node));
+
+        candidates
             .into_iter()
             .filter(|candidate| candidate.node != bound.binding.node)
             .filter_map(|candidate| candidate.endpoint.ok())
@@ -215,6 +229,7 @@ impl<'a> MovePlanner<'a> {
                 destination,
                 replace,
                 copies,
+                method: Method::UnderHold,
             });
         }
 
@@ -227,7 +242,10 @@ impl<'a> MovePlanner<'a> {
         copies: &[PlannedCopy],
         destination: &Endpoint,
     ) -> Result<PreCopyPlan, VolumeError> {
-        if copies.is_empty() {
+        if copies
+            .iter()
+            .all(|copy| matches!(copy.source, Source::Standby { .. }))
+        {
             return Ok(PreCopyPlan::NotApplicable);
         }
         if copies.len() > MAX_PRE_COPIES {
@@ -316,6 +334,11 @@ impl PlannedCopy {
 
             if binding.node == destination.node {
                 check_not_lost(coordinator, destination, &binding.name).await?;
+            } else if let Some(replication) = binding.replication {
+                let primary = replication.primary;
+                let copy =
+                    Self::for_handover(coordinator, snapshot, &binding.name, primary, destination);
+                copies.push(copy.await?);
             } else if has_parent {
                 copies.push(Self {
                     name: binding.name.clone(),
@@ -333,6 +356,38 @@ impl PlannedCopy {
         // A common order keeps two moves of one group from blocking each other.
         copies.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(copies)
+    }
+
+    /// Checks that the volume `name` can continue in a standby of its `primary` on the destination.
+    async fn for_handover(
+        coordinator: &Coordinator,
+        snapshot: &Snapshot,
+        name: &str,
+        primary: CopyId,
+        destination: &Endpoint,
+    ) -> Result<Self, VolumeError> {
+        let source = Endpoint::of_volume(snapshot, name)?;
+        find_source(coordinator, &source, name).await?;
+
+        // The scheduler has checked this only if a service has the label.
+        let nodes = scheduler_nodes(snapshot);
+        let node = nodes.get(&destination.node);
+        if let Some(reason) = node.and_then(|node| node.standby_obstacle()) {
+            return Err(VolumeError::NoStandbySupport {
+                host: destination.host.clone(),
+                reason: reason.to_owned(),
+            });
+        }
+
+        Ok(Self {
+            name: name.to_owned(),
+            settings: VolumeSettings::default(),
+            bound_to: Some(source.node),
+            source: Source::Standby {
+                primary,
+                node: source.node,
+            },
+        })
     }
 
     /// Checks that the volume `name` can be read on its node and written on the destination.

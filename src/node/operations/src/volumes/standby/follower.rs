@@ -1,0 +1,401 @@
+//! The standby's side of the replication. A *follower* requests one snapshot after the other.
+//!
+//! The standby drives the transfers, so it measures its lag on its own clock, and still knows it
+//! when the primary is lost. One transfer is a *round*.
+
+use super::Work;
+use crate::volumes::protocol::{
+    ArchiveItem, ArchiveReceiver, Endpoint, Message, MessageReader, Request, SnapshotRequest,
+    unexpected_message,
+};
+use crate::volumes::server::QUEUE_CAPACITY;
+use crate::volumes::{VolumeError, VolumeService};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use peer_engine::volumes::{CopyRole, IncomingSnapshot, ReceivedSnapshot, SnapshotHeader};
+use peer_io_util::clock::Clock;
+use peer_model::ids::NodeId;
+use peer_model::record::Hlc;
+use peer_model::time::MonoTime;
+use peer_model::volumes::is_valid_volume_name;
+use peer_model::volumes::standby::{CopyId, SnapshotReport, StandbyFault, StandbyReport};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// The time from the start of one round to that of the next, unless the round takes longer.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a failed round. It doubles with each further one, up to the maximum.
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(250);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(8);
+/// After this many streams of changes that btrfs has rejected, the standby requests a full one.
+const MAX_REJECTED_STREAMS: u32 = 3;
+/// Stands in a report for a standby that could not be created. That report has no snapshot.
+const NO_COPY: CopyId = CopyId(0);
+
+/// The primary that a standby follows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Source {
+    primary: CopyId,
+    epoch: u64,
+    endpoint: Endpoint,
+}
+
+/// Returns the reachable primaries whose standby `node` must keep.
+fn sources(work: &Work, node: NodeId) -> BTreeMap<CopyId, Source> {
+    let mut sources = BTreeMap::new();
+    for item in work.values() {
+        let (Some(replication), Some(addr)) = (item.binding.replication, item.addr) else {
+            continue;
+        };
+        if replication.standby != Some(node) {
+            continue;
+        }
+
+        let source = Source {
+            primary: replication.primary,
+            epoch: replication.epoch,
+            endpoint: Endpoint {
+                node: item.binding.node,
+                addr,
+                host: item.hostname.clone(),
+            },
+        };
+        sources.insert(replication.primary, source);
+    }
+    sources
+}
+
+/// Starts and stops the followers of this node.
+pub(super) struct Followers {
+    service: VolumeService,
+    /// Dropping a guard stops its follower.
+    running: Vec<(Source, DropGuard)>,
+}
+
+impl Followers {
+    pub fn new(service: VolumeService) -> Self {
+        Self {
+            service,
+            running: Vec::new(),
+        }
+    }
+
+    pub async fn run(mut self, mut work: watch::Receiver<Work>) {
+        while work.changed().await.is_ok() {
+            let assigned = sources(&work.borrow_and_update(), self.service.node);
+            self.running
+                .retain(|(source, _)| assigned.get(&source.primary) == Some(source));
+
+            for source in assigned.into_values() {
+                if self.running.iter().any(|(running, _)| *running == source) {
+                    continue;
+                }
+
+                let stop = CancellationToken::new();
+                let following = self.service.clone().follow(source.clone(), stop.clone());
+                self.service.spawn(following);
+                self.running.push((source, stop.drop_guard()));
+            }
+        }
+    }
+}
+
+/// The results of the rounds, by primary.
+pub struct Progress {
+    clock: Clock,
+    standbys: Mutex<BTreeMap<CopyId, StandbyProgress>>,
+    /// Signals a change that the other nodes should receive at once.
+    pub(super) changed: Notify,
+    /// Keeps two rounds from creating a standby each.
+    creation: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct StandbyProgress {
+    /// The latest snapshot, with the time at which its age was valid.
+    snapshot: Option<(SnapshotReport, MonoTime)>,
+    /// The failure of the latest round, while the standby has a follower.
+    fault: Option<StandbyFault>,
+    rejected_streams: u32,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self {
+            clock: Clock::new(),
+            standbys: Mutex::default(),
+            changed: Notify::new(),
+            creation: tokio::sync::Mutex::default(),
+        }
+    }
+}
+
+impl Progress {
+    fn update<T>(&self, source: CopyId, change: impl FnOnce(&mut StandbyProgress) -> T) -> T {
+        change(self.standbys.lock().entry(source).or_default())
+    }
+
+    fn set_fault(&self, source: CopyId, fault: Option<StandbyFault>) {
+        self.update(source, |standby| standby.fault = fault);
+        self.changed.notify_one();
+    }
+
+    /// Returns true if this node has no space for the standby of `source`.
+    pub(super) fn is_full(&self, source: CopyId) -> bool {
+        let standbys = self.standbys.lock();
+        let fault = standbys.get(&source).and_then(|state| state.fault.as_ref());
+        fault == Some(&StandbyFault::Full)
+    }
+
+    /// Forgets the snapshot of a standby that was deleted.
+    pub(super) fn forget_snapshot(&self, source: CopyId) {
+        self.update(source, |standby| standby.snapshot = None);
+    }
+}
+
+impl VolumeService {
+    /// Runs rounds until `stop` is cancelled.
+    async fn follow(self, source: Source, stop: CancellationToken) {
+        let mut retry_pause = MIN_RETRY_PAUSE;
+
+        while !stop.is_cancelled() {
+            let started = Instant::now();
+            let next_round = match self.run_round(&source, Vec::new(), &stop).await {
+                Ok(_) => {
+                    retry_pause = MIN_RETRY_PAUSE;
+                    self.standby_progress.set_fault(source.primary, None);
+                    started + ROUND_INTERVAL
+                }
+                Err(error) => {
+                    tracing::debug!(primary = %source.primary, %error, "cannot update a standby");
+                    let fault = match error {
+                        VolumeError::StandbyFull => StandbyFault::Full,
+                        other => StandbyFault::Failed(other.to_string()),
+                    };
+                    self.standby_progress.set_fault(source.primary, Some(fault));
+
+                    let pause = retry_pause;
+                    retry_pause = MAX_RETRY_PAUSE.min(pause * 2);
+                    Instant::now() + pause
+                }
+            };
+            stop.run_until_cancelled(sleep_until(next_round)).await;
+        }
+
+        self.standby_progress.set_fault(source.primary, None);
+    }
+
+    /// Receives the last snapshot of `primary`, which is taken under the coordinator's `holds`.
+    /// Returns the standby, which then has all writes.
+    pub(in crate::volumes) async fn catch_up(
+        &self,
+        primary: CopyId,
+        holds: Vec<(String, Hlc)>,
+    ) -> Result<CopyId, VolumeError> {
+        let (volume, _) = holds.first().ok_or_else(unexpected_message)?;
+
+        let source = sources(&self.standby_work().await?, self.node).remove(&primary);
+        let source = source.ok_or_else(|| VolumeError::HoldLost(volume.clone()))?;
+        self.run_round(&source, holds, &self.stop).await
+    }
+
+    /// Brings the standby of `source` up to date, and returns it. `stop` ends only the waits for the
+    /// primary, because the other steps must not overlap with a promotion.
+    async fn run_round(
+        &self,
+        source: &Source,
+        holds: Vec<(String, Hlc)>,
+        stop: &CancellationToken,
+    ) -> Result<CopyId, VolumeError> {
+        let progress = &self.standby_progress;
+        let standby = self.find_or_create_standby(source.primary).await?;
+        let incoming = self.volumes.expect_snapshot(standby).await?;
+
+        let rejected = progress.update(source.primary, |standby| standby.rejected_streams);
+        let latest = incoming.latest.as_ref().map(|latest| latest.id);
+        let request = SnapshotRequest {
+            primary: source.primary,
+            epoch: source.epoch,
+            standby: self.node,
+            parent: latest.filter(|_| rejected < MAX_REJECTED_STREAMS),
+            holds,
+        };
+
+        let requested = progress.clock.now();
+        let receiving = self.receive_snapshot(source, request, &incoming);
+        let received = stop.run_until_cancelled(receiving).await;
+        let header = received.ok_or(VolumeError::Cancelled)??;
+
+        let snapshot = ReceivedSnapshot {
+            id: header.id,
+            volumes: header.volumes,
+            requested: requested.wall,
+        };
+        incoming.commit(&snapshot).await?;
+
+        let report = SnapshotReport {
+            volumes: snapshot.volumes.into_keys().collect(),
+            age: Duration::ZERO,
+        };
+        progress.update(source.primary, |standby| {
+            standby.snapshot = Some((report, requested.mono));
+            standby.rejected_streams = 0;
+        });
+        Ok(standby)
+    }
+
+    async fn find_or_create_standby(&self, source: CopyId) -> Result<CopyId, VolumeError> {
+        let _creation = self.standby_progress.creation.lock().await;
+
+        if let Some(standby) = self.volumes.standby_of(source).await {
+            if self.volumes.has_image(standby).await? {
+                return Ok(standby);
+            }
+
+            let role = CopyRole::Standby { source };
+            self.volumes.delete_unused_copy(standby, role).await?;
+        }
+
+        self.standby_progress.forget_snapshot(source);
+        let created = self.volumes.create_standby(source).await?;
+        created.ok_or(VolumeError::StandbyFull)
+    }
+
+    /// Requests a snapshot, and applies its stream to the standby.
+    async fn receive_snapshot(
+        &self,
+        source: &Source,
+        request: SnapshotRequest,
+        incoming: &IncomingSnapshot<'_>,
+    ) -> Result<SnapshotHeader, VolumeError> {
+        let host = &source.endpoint.host;
+        if !incoming.make_room(0).await? {
+            return Err(VolumeError::StandbyFull);
+        }
+
+        let request = Request::Snapshot(request);
+        let mut connection = source.endpoint.send(self, request).await?;
+        let header = read_header(&mut connection.reader).await;
+        let header = header.map_err(|error| error.on_node(host))?;
+        if header.full_bytes > 0 && !incoming.make_room(header.full_bytes).await? {
+            return Err(VolumeError::StandbyFull);
+        }
+
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        let (read, applied) = tokio::join!(
+            read_stream(&mut connection.reader, sender),
+            incoming.receive(parts)
+        );
+
+        // A broken connection also makes btrfs fail, so its error comes first.
+        let end = read.map_err(|error| error.on_node(host))?;
+        match applied {
+            Ok(()) if end == StreamEnd::Verified => Ok(header),
+            Ok(()) => Err(VolumeError::Checksum),
+            Err(_) if !incoming.make_room(0).await? => Err(VolumeError::StandbyFull),
+            Err(error) => {
+                self.standby_progress
+                    .update(source.primary, |standby| standby.rejected_streams += 1);
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Returns the state of all standbys on this node, and of those that it has failed to create.
+    pub(super) async fn standby_reports(&self) -> Vec<StandbyReport> {
+        let mut copies = BTreeMap::new();
+        for (copy, local) in self.volumes.copies().await {
+            if let CopyRole::Standby { source } = local.role {
+                self.load_snapshot(copy, source).await;
+                copies.insert(source, copy);
+            }
+        }
+
+        let now = self.standby_progress.clock.now().mono;
+        let mut standbys = self.standby_progress.standbys.lock();
+        standbys.retain(|source, state| copies.contains_key(source) || state.fault.is_some());
+
+        let mut reports = Vec::new();
+        for (source, state) in standbys.iter() {
+            let copy = copies.get(source).copied();
+            let snapshot = state.snapshot.clone().filter(|_| copy.is_some());
+            reports.push(StandbyReport {
+                copy: copy.unwrap_or(NO_COPY),
+                source: *source,
+                snapshot: snapshot.map(|(report, at)| SnapshotReport {
+                    age: report.age + now.since(at),
+                    ..report
+                }),
+                fault: state.fault.clone(),
+            });
+        }
+        reports
+    }
+
+    /// Reads the latest snapshot of a standby that has had no round since the agent started.
+    async fn load_snapshot(&self, copy: CopyId, source: CopyId) {
+        let progress = &self.standby_progress;
+        if progress.update(source, |standby| standby.snapshot.is_some()) {
+            return;
+        }
+        let Ok(Some(latest)) = self.volumes.latest_snapshot(copy).await else {
+            return;
+        };
+
+        // A time in the future counts by its distance too, so that a wrong clock hides no lag.
+        let now = progress.clock.now();
+        let report = SnapshotReport {
+            volumes: latest.volumes.into_keys().collect(),
+            age: Duration::from_millis(now.wall.0.abs_diff(latest.requested.0)),
+        };
+        progress.update(source, |standby| {
+            standby.snapshot.get_or_insert((report, now.mono));
+        });
+    }
+}
+
+async fn read_header(reader: &mut MessageReader) -> Result<SnapshotHeader, VolumeError> {
+    loop {
+        match reader.next().await? {
+            Message::Progress(_) => {}
+            // The names become paths.
+            Message::Snapshot(header)
+                if header.volumes.keys().all(|name| is_valid_volume_name(name)) =>
+            {
+                return Ok(header);
+            }
+            _ => return Err(unexpected_message()),
+        }
+    }
+}
+
+/// How the reading of a stream has ended.
+#[derive(PartialEq, Eq)]
+enum StreamEnd {
+    /// The stream is complete, and has the sender's checksum.
+    Verified,
+    /// btrfs has stopped reading. Its own error has the reason.
+    Abandoned,
+}
+
+/// Passes a stream from `reader` to `out`.
+async fn read_stream(
+    reader: &mut MessageReader,
+    out: mpsc::Sender<Bytes>,
+) -> Result<StreamEnd, VolumeError> {
+    let mut stream = ArchiveReceiver::new(reader);
+    loop {
+        match stream.next().await? {
+            ArchiveItem::Part(part) => {
+                if out.send(part).await.is_err() {
+                    return Ok(StreamEnd::Abandoned);
+                }
+            }
+            ArchiveItem::End(_) => return Ok(StreamEnd::Verified),
+            ArchiveItem::PreCopied(_) => return Err(unexpected_message()),
+        }
+    }
+}
