@@ -30,7 +30,7 @@ pub struct Volume {
     pub node_id: String,
     /// The hostname of that node, or `""`.
     pub hostname: String,
-    /// During a copy, `moved`, `exported`, `imported` or `backed up`. Otherwise `""`.
+    /// During a copy, `moved`, `exported`, `imported`, `backed up` or `converted`. Otherwise `""`.
     pub activity: String,
     /// The names of the services that use the volume.
     #[serde(deserialize_with = "null_as_default")]
@@ -42,6 +42,29 @@ pub struct Volume {
     pub last_backup: Option<BackupSnapshot>,
     /// The reason why the latest backup failed, or `""`.
     pub last_backup_error: String,
+    /// The standby, once the label `peer.standby` has taken effect.
+    pub standby: Option<VolumeStandby>,
+}
+
+/// The copy of a volume that another node keeps for a failover.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeStandby {
+    /// `manual` or `auto`, or `""` if no service with the label uses the volume.
+    pub mode: String,
+    /// How well the standby protects the volume.
+    pub state: StandbyState,
+    /// The ID of the node that must keep the standby, or `""`.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The hostname of that node, or `""`.
+    pub hostname: String,
+    /// The age of that node's latest complete snapshot in nanoseconds, if it has one.
+    pub lag: Option<u64>,
+    /// 1 after the conversion. Each failover and each move increases it.
+    pub epoch: u64,
+    /// The reason why the latest transfer to the standby failed, or `""`.
+    pub error: String,
 }
 
 string_enum! {
@@ -75,6 +98,10 @@ pub struct VolumeCopy {
     pub in_use: bool,
     /// True if a move or an import is writing it, or was interrupted.
     pub incomplete: bool,
+    /// The name in `docker volume ls`. A copy of a standby volume has a name of its own.
+    pub docker_volume: String,
+    /// True for a former primary or standby. It is kept for the operator, and no task starts on it.
+    pub kept: bool,
 }
 
 /// One entry in the response of `GET /peer/nodes/ID/volume-moves`.
@@ -88,7 +115,8 @@ pub struct VolumeMove {
     pub node_id: String,
 }
 
-/// One line in the response of a move or an import. The last line has the stage `done` or `failed`.
+/// One line in the response of a move, a failover or an import. The last line has the stage `done`
+/// or `failed`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeProgress {
@@ -111,7 +139,7 @@ pub struct VolumeProgress {
 }
 
 string_enum! {
-    /// The stage of a move or an import.
+    /// The stage of a move, a failover or an import.
     pub enum TransferStage {
         /// The checks have passed with a warning.
         Planned = "planned",

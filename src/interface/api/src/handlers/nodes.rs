@@ -1,18 +1,19 @@
 //! Handlers for `/nodes`.
 
+use super::volumes::standby;
 use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
 use crate::{Api, lookup, render};
 use peer_api_types::{NodeRole, StringMap, Warning, WarningCode};
 use peer_core::io::{Reply, Request as CoreRequest, RequestError};
-use peer_core::view::NodeView;
+use peer_core::view::{NodeView, VolumeView};
 use peer_model::ids::NodeId;
 use peer_model::nodes::Availability;
 use peer_model::record::Hlc;
 use peer_model::trust::Role;
 use peer_operations::volumes::VolumeError;
-use peer_operations::{Selection, SnapshotScope};
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -131,11 +132,7 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     // Warn about each volume whose data is on the removed node.
     for view in &snapshot.volumes {
         if view.binding.node == id {
-            let error = VolumeError::SourceRemoved {
-                volume: view.binding.name.clone(),
-                host: view.hostname.clone(),
-            };
-            let warning = Warning::new(WarningCode::General, error.to_string());
+            let warning = Warning::new(WarningCode::General, lost_volume_advice(view, &snapshot));
             receipt.warnings.push(warning);
         }
     }
@@ -143,6 +140,19 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     receipt.warnings.extend(https_warnings);
 
     response::updated(receipt)
+}
+
+/// Explains how to continue with a volume whose node has just been removed.
+fn lost_volume_advice(view: &VolumeView, snapshot: &Snapshot) -> String {
+    if let Some(advice) = standby::lost_primary_advice(view, snapshot) {
+        return advice;
+    }
+
+    let error = VolumeError::SourceRemoved {
+        volume: view.binding.name.clone(),
+        host: view.hostname.clone(),
+    };
+    error.to_string()
 }
 
 /// Removes the node `id`, unless it no longer has the given `version`.

@@ -277,6 +277,8 @@ routes! {
         => Parsed(|api, call| volumes::release(api, name, call));
     ("POST", ["peer", "volumes", name, "move"]): Admin, Steps, Cluster
         => Parsed(|api, call| volumes::move_to_node(api, name, call));
+    ("POST", ["peer", "volumes", name, "failover"]): Admin, Steps, Cluster
+        => Parsed(|api, call| volumes::fail_over(api, name, call));
     ("POST", ["peer", "volumes", name, "export"]): Admin, ReadOrSteps, Cluster
         => Parsed(|api, call| volumes::export(api, name, call));
     ("POST", ["peer", "volumes", name, "import"]): Admin, Steps, Cluster

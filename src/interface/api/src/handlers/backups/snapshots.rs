@@ -6,12 +6,14 @@
 //! cluster's state, and is named `cluster` here.
 
 use super::with_timeout;
-use crate::handlers::volumes::{self, node_parameter, progress_response};
+use crate::handlers::volumes::{self, node_parameter, progress_response, standby};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, wall_time};
+use axum::http::StatusCode;
 use peer_api_types::{BackupSnapshot, RestorePlan};
 use peer_core::io::{Request, RequestError};
+use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::volumes::is_valid_volume_name;
 use peer_operations::backups::open_repository;
@@ -107,6 +109,11 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
     let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
     let node = node_parameter(&cluster, &call.query, "node")?;
     let replace = call.query.flag("replace");
+    if !replace {
+        for name in ids.keys() {
+            check_no_failover(name, &cluster)?;
+        }
+    }
 
     let mut parts = Vec::new();
     for (name, id) in ids {
@@ -121,6 +128,18 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
     } else {
         restore_files(api, &listing, &cluster, &parts, node, replace).await
     }
+}
+
+/// Refuses to restore a lost volume that has a standby, which is usually newer than any backup.
+fn check_no_failover(name: &str, cluster: &ClusterState) -> Result<(), ApiError> {
+    let is_lost = |view: &&VolumeView| !view.is_available || view.is_missing;
+    let lost = cluster.volume(name).filter(is_lost);
+    let Some(advice) = lost.and_then(|view| standby::failover_advice(view, cluster)) else {
+        return Ok(());
+    };
+
+    let message = format!("{advice}; to restore the backup anyway, add --replace");
+    Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
 /// Starts a restore in which at least one snapshot is a dump.

@@ -4,6 +4,7 @@
 //! know: which nodes have a copy, and whether a container would keep it from being deleted.
 
 use super::list::list_nodes;
+use super::standby::{self, EngineName};
 use crate::Api;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
@@ -103,21 +104,23 @@ async fn add_copies(
         }
 
         for volume in &mut plan.volumes {
-            let mut copies = listed.iter().flat_map(|listed| &listed.volumes);
-            let copy = copies.find(|copy| copy.name == volume.name);
-            if let Some(copy) = copy {
-                check_unused(copy, &hostname, removed_stack, &snapshot)?;
-                volume.hostnames.push(hostname.clone());
+            for copy in listed.iter().flat_map(|listed| &listed.volumes) {
+                if EngineName::parse(&copy.name).volume == volume.name {
+                    check_unused(copy, &hostname, removed_stack, &snapshot)?;
+                    volume.hostnames.push(hostname.clone());
+                }
             }
         }
     }
 
-    // The node of a binding may be down, or may have lost the data.
+    // The node of a binding may be down, or may have lost the data. No engine lists a standby.
     for volume in &mut plan.volumes {
-        let bound = snapshot.volume(&volume.name);
-        volume
-            .hostnames
-            .extend(bound.map(|view| view.hostname.clone()));
+        if let Some(view) = snapshot.volume(&volume.name) {
+            volume.hostnames.push(view.hostname.clone());
+            for node in standby::nodes(view) {
+                volume.hostnames.push(snapshot.hostname(node));
+            }
+        }
         volume.hostnames.sort();
         volume.hostnames.dedup();
     }

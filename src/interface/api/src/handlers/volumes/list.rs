@@ -6,6 +6,7 @@
 //! keeps its tasks stopped.
 
 use super::node_parameter;
+use super::standby::{self, EngineName};
 use crate::Api;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiResult};
@@ -60,11 +61,14 @@ pub(super) async fn find_listed(api: &Api, snapshot: &Snapshot, name: &str) -> O
     list.volumes.into_iter().find(|volume| volume.name == name)
 }
 
-/// Returns whether a volume is bound, is used by a service, or was left behind by a transfer.
+/// Returns whether a volume is bound, is used by a service, or has a copy that was left behind.
 fn concerns_cluster(volume: &Volume) -> bool {
     volume.state != VolumeState::Unbound
         || !volume.services.is_empty()
-        || volume.copies.iter().any(|copy| copy.incomplete)
+        || volume
+            .copies
+            .iter()
+            .any(|copy| copy.incomplete || copy.kept)
 }
 
 /// Combines the bindings with the volumes on all engines.
@@ -77,13 +81,12 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
 
     let mut unreachable = Vec::new();
     for (node, listed) in list_nodes(api, snapshot).await {
-        let hostname = snapshot.hostname(node);
         let Some(listed) = listed else {
-            unreachable.push(hostname);
+            unreachable.push(snapshot.hostname(node));
             continue;
         };
         for local in listed.volumes {
-            add_copy(&mut volumes, local, node, &hostname);
+            add_copy(&mut volumes, local, node, snapshot);
         }
         update_missing(&mut volumes, node, &listed.lost);
     }
@@ -162,20 +165,26 @@ fn add_copy(
     volumes: &mut BTreeMap<String, Volume>,
     local: LocalVolume,
     node: NodeId,
-    hostname: &str,
+    snapshot: &Snapshot,
 ) {
-    let volume = volumes.entry(local.name.clone()).or_insert_with(|| Volume {
-        name: local.name,
+    let engine_name = EngineName::parse(&local.name);
+    let name = engine_name.volume;
+    let binding = snapshot.volume(name).map(|view| &view.binding);
+
+    let volume = volumes.entry(name.to_owned()).or_insert_with(|| Volume {
+        name: name.to_owned(),
         state: VolumeState::Unbound,
         ..Volume::default()
     });
 
     volume.copies.push(VolumeCopy {
         node_id: node.to_string(),
-        hostname: hostname.to_owned(),
+        hostname: snapshot.hostname(node),
         driver: local.settings.driver,
         in_use: local.users.iter().any(|user| user.is_running),
         incomplete: local.copy == Some(CopyState::Incomplete),
+        docker_volume: engine_name.in_docker(binding, node),
+        kept: engine_name.is_kept(),
     });
 
     let running = local.users.into_iter().filter(|user| user.is_running);
@@ -226,5 +235,6 @@ fn render(view: &VolumeView) -> Volume {
         last_backup_error: failure
             .map(|failure| failure.reason.clone())
             .unwrap_or_default(),
+        standby: standby::render(view),
     }
 }

@@ -4,12 +4,13 @@
 //! volume's tasks on that node. A *transfer* moves, imports or exports a volume's data.
 //!
 //! This file has the handlers for transfers. `list` reads the volumes of all nodes, `release`
-//! removes a binding, and `deletion` deletes the data too.
+//! removes a binding, and `deletion` deletes the data too. `standby` describes standby volumes.
 
 mod deletion;
 pub(crate) mod export;
 mod list;
 mod release;
+pub(super) mod standby;
 
 pub use deletion::{delete, list_deletions, plan_deletion};
 pub use list::{inspect, list};
@@ -85,6 +86,19 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
         }
         node => Transfer::plan_move(&api.deps.volumes, &snapshot, name, node, replace).await?,
     };
+    Ok(progress_response(
+        transfer.start(api.deps.volumes.clone(), Vec::new()),
+    ))
+}
+
+/// Handles `POST /peer/volumes/NAME/failover`.
+pub async fn fail_over(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
+    binding(api, &snapshot, name).await?;
+
+    let node = node_parameter(&snapshot, &call.query, "node")?;
+    let force = call.query.flag("force");
+    let transfer = Transfer::plan_failover(&api.deps.volumes, &snapshot, name, node, force).await?;
     Ok(progress_response(
         transfer.start(api.deps.volumes.clone(), Vec::new()),
     ))

@@ -6,10 +6,12 @@
 
 use super::binding;
 use super::list::find_listed;
+use super::standby;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, passthrough};
 use axum::extract::Request;
+use axum::http::StatusCode;
 use peer_api_types::{VolumeState, Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, VolumeChange};
 use peer_core::view::VolumeView;
@@ -32,14 +34,16 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     response::updated(receipt)
 }
 
-/// Checks that a release neither disturbs a working task nor lets it start on an old copy.
-async fn check_release(
-    api: &Api,
-    snapshot: &Snapshot,
-    view: &VolumeView,
-) -> Result<(), VolumeError> {
+/// Checks that a release gives up no standby, disturbs no working task, and lets no task start on
+/// an old copy.
+async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Result<(), ApiError> {
     let volume = view.binding.name.clone();
     let node = view.binding.node;
+
+    if let Some(advice) = standby::failover_advice(view, snapshot) {
+        let message = format!("{advice}; to release the volume anyway, add --force");
+        return Err(ApiError::new(StatusCode::CONFLICT, message));
+    }
 
     let is_not_drained = snapshot
         .node(node)
@@ -54,21 +58,23 @@ async fn check_release(
         return Err(VolumeError::ReleaseOfAvailable {
             volume,
             host: view.hostname.clone(),
-        });
+        }
+        .into());
     }
 
     // After a release, a task could start on one of these older copies.
     let other_hosts: Vec<String> = listed
         .into_iter()
         .flat_map(|listed| listed.copies)
-        .filter(|copy| !copy.incomplete && copy.node_id != node.to_string())
+        .filter(|copy| !copy.incomplete && !copy.kept && copy.node_id != node.to_string())
         .map(|copy| copy.hostname)
         .collect();
     if !other_hosts.is_empty() {
         return Err(VolumeError::ReleaseWithCopies {
             volume,
             hosts: other_hosts.join(", "),
-        });
+        }
+        .into());
     }
 
     Ok(())
@@ -91,6 +97,11 @@ fn release_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
     );
     if view.is_missing || snapshot.node(view.binding.node).is_none() {
         return effect;
+    }
+
+    if let Some(replication) = view.binding.replication {
+        let copy = replication.primary.engine_name(name);
+        return format!("{effect}; the old data stays on {hostname}, in the Docker volume {copy}");
     }
 
     format!(
