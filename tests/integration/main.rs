@@ -54,6 +54,7 @@ mod security;
 mod snapshots;
 mod stack;
 mod standby;
+mod standby_volumes;
 mod transport;
 mod volumes;
 mod writes;

@@ -14,7 +14,11 @@ use crate::transfer::volumes::{
 use crate::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use peer_api_types::{UpdateResponse, Volume, VolumeList, VolumeMove, percent_encode};
+use peer_api_types::{
+    StandbyState, UpdateResponse, Volume, VolumeCopy, VolumeList, VolumeMove, VolumeStandby,
+    percent_encode,
+};
+use peer_model::units::format_duration;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,6 +37,7 @@ pub enum VolumeCommand {
     /// Display detailed information on one or more volumes
     Inspect(Inspect),
     Move(Move),
+    Failover(Failover),
     Release(Release),
     Rm(Rm),
     Export(Export),
@@ -47,7 +52,8 @@ pub enum VolumeCommand {
 const LS_EXAMPLES: &str = "\
 Examples:
   peer volume ls
-  peer volume ls --format '{{.Name}} {{.Node}}'";
+  peer volume ls --format '{{.Name}} {{.Node}}'
+  peer volume ls --format '{{.Name}} {{.Standby}} {{.Lag}}'";
 
 /// Arguments of `peer volume ls`.
 #[derive(Debug, Args)]
@@ -84,7 +90,8 @@ Examples:
 ///
 /// Where possible, the task keeps running during a first copy, and stops only for the files that have
 /// changed. The other bound volumes of the same task move too. If the move fails or is interrupted,
-/// the task starts again on its old node. That node keeps its copy.
+/// the task starts again on its old node. That node keeps its copy. A volume with a standby moves
+/// as in `peer volume failover`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
 pub struct Move {
@@ -102,6 +109,32 @@ pub struct Move {
     no_copy: bool,
 }
 
+const FAILOVER_EXAMPLES: &str = "\
+Examples:
+  peer volume failover data               its node is up, so nothing is lost
+  peer volume failover --force data       its node is lost, and is switched off";
+
+/// Continue a volume's task on the volume's standby
+///
+/// A service with the label peer.standby keeps a copy of its volumes on another node. If the
+/// volume's node is up, the task stops, the standby receives the rest, and nothing is lost.
+/// Otherwise the command prints the age of the standby, and needs --force. Switch off the lost node
+/// first, because a task that is only cut off may keep writing. The other volumes of the same task
+/// fail over too, and peer then builds a new standby.
+#[derive(Debug, Args)]
+#[command(after_help = FAILOVER_EXAMPLES)]
+pub struct Failover {
+    /// Name of the volume
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
+    volume: String,
+    /// Hostname or ID of the destination (default: the standby's node)
+    #[arg(value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
+    /// Fail over although the volume's node is lost, and give up the writes that the standby lacks
+    #[arg(short, long)]
+    force: bool,
+}
+
 const RELEASE_EXAMPLES: &str = "\
 Examples:
   peer volume release data                the volume's node is lost, and so is the data";
@@ -109,14 +142,15 @@ Examples:
 /// Let a volume's task start on another node, without its data
 ///
 /// The task gets an empty volume. No data is deleted. The command fails if the volume's node has
-/// the data and is not drained, or if another node has a copy on which the task could start.
+/// the data and is not drained, if the volume has a standby, or if another node has a copy on which
+/// the task could start.
 #[derive(Debug, Args)]
 #[command(after_help = RELEASE_EXAMPLES)]
 pub struct Release {
     /// Name of a volume, or path of a host directory
     #[arg(value_name = "VOLUME", required = true, value_parser = parse_volume)]
     volumes: Vec<String>,
-    /// Release the volume even if its node is available or another node has a copy
+    /// Release the volume even if its node is available, or another node has a standby or a copy
     #[arg(short, long)]
     force: bool,
 }
@@ -148,7 +182,8 @@ Examples:
 
 /// Write the content of a volume as a tar archive
 ///
-/// The volume's task is stopped during the export, so that the files are consistent.
+/// The volume's task is stopped during the export, so that the files are consistent. For a volume
+/// with a standby, --live is consistent too, because it reads a snapshot.
 #[derive(Debug, Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
 pub struct Export {
@@ -199,6 +234,7 @@ pub async fn run(
         VolumeCommand::Ls(args) => ls(&args, client, console).await,
         VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
         VolumeCommand::Move(args) => move_volume(&args, client, console).await,
+        VolumeCommand::Failover(args) => fail_over(&args, client, console).await,
         VolumeCommand::Release(args) => release(&args, client, console).await,
         VolumeCommand::Rm(args) => rm(&args, client, console).await,
         VolumeCommand::Export(args) => export(&args, client, console).await,
@@ -210,8 +246,24 @@ pub async fn run(
     }
 }
 
-const HEADER: [&str; 5] = ["NAME", "NODE", "STATE", "SERVICES", "OTHER COPIES"];
-const FIELDS: [&str; 5] = ["Name", "Node", "State", "Services", "OtherCopies"];
+const HEADER: [&str; 7] = [
+    "NAME",
+    "NODE",
+    "STATE",
+    "SERVICES",
+    "STANDBY",
+    "LAG",
+    "OTHER COPIES",
+];
+const FIELDS: [&str; 7] = [
+    "Name",
+    "Node",
+    "State",
+    "Services",
+    "Standby",
+    "Lag",
+    "OtherCopies",
+];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let VolumeList {
@@ -234,9 +286,8 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
 fn row(volume: &Volume) -> Row {
     let mut others = Vec::new();
     for copy in &volume.copies {
-        if copy.node_id != volume.node_id {
-            let suffix = if copy.incomplete { " (incomplete)" } else { "" };
-            others.push(format!("{}{suffix}", copy.hostname));
+        if copy.kept || copy.node_id != volume.node_id {
+            others.push(describe_copy(copy));
         }
     }
 
@@ -245,14 +296,45 @@ fn row(volume: &Volume) -> Row {
         state.push_str(&format!(" (being {})", volume.activity));
     }
 
+    let standby = volume.standby.as_ref();
+    let lag = standby.and_then(|standby| standby.lag);
+
     let cells = vec![
         volume.name.clone(),
         volume.hostname.clone(),
         state,
         volume.services.join(", "),
+        standby.map(describe_standby).unwrap_or_default(),
+        lag.map(format_lag).unwrap_or_default(),
         others.join(", "),
     ];
     Row::new(volume.name.clone(), &FIELDS, cells)
+}
+
+fn describe_copy(copy: &VolumeCopy) -> String {
+    let hostname = &copy.hostname;
+    if copy.incomplete {
+        format!("{hostname} (incomplete)")
+    } else if copy.kept {
+        format!("{hostname} (kept)")
+    } else {
+        hostname.clone()
+    }
+}
+
+/// Names the node of a standby, and its state unless it is current.
+fn describe_standby(standby: &VolumeStandby) -> String {
+    match (standby.hostname.as_str(), &standby.state) {
+        ("", state) => format!("({state})"),
+        (hostname, StandbyState::Current) => hostname.to_owned(),
+        (hostname, state) => format!("{hostname} ({state})"),
+    }
+}
+
+/// Formats a lag in whole seconds. It rounds up, so that no standby looks synchronous.
+fn format_lag(nanos: u64) -> String {
+    const SECOND: u64 = 1_000_000_000;
+    format_duration(nanos.div_ceil(SECOND).saturating_mul(SECOND))
 }
 
 async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -319,12 +401,35 @@ async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Res
         ("no-copy", query_flag(args.no_copy)),
     ];
     let path = action_path(&args.volume, "move", &parameters);
-    transfer(&path, None, client, console).await?;
+    move_data(&args.volume, &path, client, console).await
+}
 
-    if !args.no_copy {
+async fn fail_over(
+    args: &Failover,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let parameters = [
+        ("node", args.node.as_deref().unwrap_or_default()),
+        ("force", query_flag(args.force)),
+    ];
+    let path = action_path(&args.volume, "failover", &parameters);
+    move_data(&args.volume, &path, client, console).await
+}
+
+/// Requests the move or the failover at `path`, and prints its result.
+async fn move_data(
+    volume: &str,
+    path: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let outcome = transfer(path, None, client, console).await?;
+
+    if !outcome.archived.is_empty() {
         console.note(OUTDATED_COPY_NOTE);
     }
-    console.line(&args.volume)
+    console.line(volume)
 }
 
 /// Binds a volume to the copy that a node already has.
@@ -336,7 +441,8 @@ pub async fn bind(
 ) -> Result<(), CliError> {
     let parameters = [("node", node_id), ("no-copy", query_flag(true))];
     let path = action_path(volume, "move", &parameters);
-    transfer(&path, None, client, console).await
+    transfer(&path, None, client, console).await?;
+    Ok(())
 }
 
 /// Returns the volumes that are bound to the node with this id.
@@ -357,13 +463,14 @@ pub async fn move_all(
     let path = format!("/peer/nodes/{}/volume-moves", percent_encode(node_id));
     let moves: Vec<VolumeMove> = client.get_with_timeout(&path, None, PLAN_TIMEOUT).await?;
 
+    let mut archived = BTreeSet::new();
     for planned in &moves {
         let parameters = [("from", node_id), ("node", planned.node_id.as_str())];
         let path = action_path(&planned.volume, "move", &parameters);
-        transfer(&path, None, client, console).await?;
+        archived.extend(transfer(&path, None, client, console).await?.archived);
     }
 
-    if !moves.is_empty() {
+    if !archived.is_empty() {
         console.note(OUTDATED_COPY_NOTE);
     }
     Ok(())
@@ -415,4 +522,83 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
         ),
     };
     save(&source, args.output.as_deref(), client, console).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OUTDATED_COPY_NOTE;
+    use crate::testing::{FakeAgent, json_lines_response, run_command};
+    use serde_json::{Value, json};
+
+    fn progress(stage: &str, volume: &str) -> Value {
+        json!({ "Stage": stage, "Volume": volume, "Hostname": "node2" })
+    }
+
+    fn reporting(lines: &[Value]) -> FakeAgent {
+        let body = json_lines_response(lines);
+        FakeAgent::start(move |_| (200, body.clone()))
+    }
+
+    #[tokio::test]
+    async fn ls_shows_standby_lag_and_kept_copies() {
+        let copy = |node, kept| json!({ "NodeID": node, "Hostname": node, "Kept": kept });
+        let list = json!({ "Volumes": [
+            {
+                "Name": "current",
+                "NodeID": "a",
+                "Standby": { "Hostname": "b", "State": "current", "Lag": 1_200_000_000_u64 },
+                "Copies": [copy("a", false), copy("a", true), copy("c", false)],
+            },
+            { "Name": "new", "Standby": { "Hostname": "b", "State": "copying", "Lag": null } },
+            { "Name": "alone", "Standby": { "State": "missing" } },
+            { "Name": "plain", "Standby": null },
+        ]});
+        let agent = FakeAgent::start(move |_| (200, list.clone()));
+
+        let command = "volume ls --format {{.Name}}|{{.Standby}}|{{.Lag}}|{{.OtherCopies}}";
+        let output = run_command(command, &agent).await;
+
+        assert_eq!(
+            Vec::from_iter(output.out.lines()),
+            [
+                "current|b|2s|a (kept), c",
+                "new|b (copying)||",
+                "alone|(missing)||",
+                "plain|||"
+            ]
+        );
+    }
+
+    #[tokio::test]
+    async fn forced_failover_prints_lost_writes() {
+        let mut promoted = progress("promoted", "data");
+        promoted["Warning"] = json!("the copy was 3s old");
+        let agent = reporting(&[promoted, progress("done", "data")]);
+
+        let output = run_command("volume failover --force data node2", &agent).await;
+
+        assert_eq!(output.out, "data\n");
+        assert!(output.err.contains("data: the copy was 3s old"));
+        assert!(output.err.contains("promoted the standby on node2"));
+        assert_eq!(
+            agent.requests(),
+            ["POST /peer/volumes/data/failover?node=node2&force=1"]
+        );
+    }
+
+    #[tokio::test]
+    async fn move_mentions_outdated_copy_only_for_volume_without_standby() {
+        for (other_stage, is_mentioned) in [("promoted", false), ("copied", true)] {
+            let agent = reporting(&[
+                progress("synchronizing", "data"),
+                progress(other_stage, "wal"),
+                progress("promoted", "data"),
+                progress("done", "data"),
+            ]);
+
+            let output = run_command("volume move data node2", &agent).await;
+
+            assert_eq!(output.err.contains(OUTDATED_COPY_NOTE), is_mentioned);
+        }
+    }
 }

@@ -12,6 +12,7 @@ use crate::error::CliError;
 use crate::error_paths::compose_keys::plan_error;
 use clap::Args;
 use peer_api_types::{ChangeAction, Difference, ReleasePlan, ResourceKind};
+use peer_model::spec::STANDBY_LABEL;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ struct Change {
     action: ChangeAction,
     kind: ResourceKind,
     name: String,
-    /// Describes an update that has no `differences`.
+    /// Describes an update that has no `differences`, or an effect that they do not show.
     reason: String,
     differences: Vec<MaskedDifference>,
 }
@@ -162,6 +163,9 @@ fn all_changes(plan: &ReleasePlan) -> Vec<Change> {
             let names = Vec::from_iter(names.iter().copied()).join(", ");
             reason.push_str(&format!("; replaces the tasks of {names}"));
         }
+        if let Some(effect) = change.differences.iter().find_map(standby_effect) {
+            reason = effect.to_owned();
+        }
 
         changes.push(Change {
             action: change.action.clone(),
@@ -172,6 +176,18 @@ fn all_changes(plan: &ReleasePlan) -> Vec<Change> {
         });
     }
     changes
+}
+
+/// Describes the effect of a changed [`STANDBY_LABEL`]. Most other labels leave the tasks alone.
+fn standby_effect(difference: &Difference) -> Option<&'static str> {
+    if difference.path.strip_prefix("Labels.") != Some(STANDBY_LABEL) {
+        return None;
+    }
+
+    Some(match (&difference.old, &difference.new) {
+        (Some(_), Some(_)) => "replaces its tasks",
+        _ => "converts its volumes, and replaces its tasks with one short stop",
+    })
 }
 
 /// Returns the secret or config of which `difference` selects a later version, such as `key.v2`.
@@ -193,6 +209,22 @@ mod tests {
     use peer_api_types::ServiceSpec;
     use peer_model::spec::differences;
     use serde_json::json;
+
+    #[test]
+    fn added_standby_label_is_shown_with_its_effect() {
+        let spec = |labels| -> ServiceSpec { from_json(json!({ "Labels": labels })) };
+        let old = spec(json!({ "tier": "db" }));
+        let new = spec(json!({ "tier": "db", "peer.standby": "auto" }));
+
+        let differences = differences(&old, &new, &BTreeMap::new());
+
+        let effect = standby_effect(&differences[0]).unwrap();
+        assert!(effect.starts_with("converts its volumes"), "{effect}");
+        assert_eq!(
+            mask(&differences)[0].to_string(),
+            r#"Labels.peer.standby: -> "auto""#
+        );
+    }
 
     #[test]
     fn free_text_is_named_but_not_shown() {

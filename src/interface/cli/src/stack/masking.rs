@@ -13,6 +13,7 @@ use std::fmt;
 const SHOWN_FIELDS: &[&str] = &[
     "EndpointSpec",
     "Labels.com.docker.stack.image",
+    "Labels.peer.standby",
     "Mode",
     "RollbackConfig",
     "TaskTemplate.ContainerSpec.CapabilityAdd",

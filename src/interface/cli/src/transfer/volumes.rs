@@ -1,4 +1,5 @@
-//! Transfers of a volume's data: moves, imports and restores with their progress, and downloads.
+//! Transfers of a volume's data: moves, failovers, imports and restores with their progress, and
+//! downloads.
 
 use super::{IDLE_TIMEOUT, ProgressLines, StatusLine, next_part, reported_failure};
 use crate::client::{ApiError, Client, ResponseStream, Upload, parse_response, with_query};
@@ -9,7 +10,7 @@ use peer_api_types::{
 };
 use peer_model::units::format_size;
 use peer_model::volumes::names::directory_volume;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -47,19 +48,28 @@ pub fn duplicate(stream: impl AsFd) -> std::io::Result<File> {
     Ok(File::from_std(stream.as_fd().try_clone_to_owned()?.into()))
 }
 
-/// Requests a move or an import, prints its progress, and returns its result.
+/// The result of a successful transfer.
+#[derive(Debug, Default)]
+pub struct TransferOutcome {
+    /// The volumes that were copied as archives. After a move, their previous node keeps an
+    /// outdated copy. That of a standby volume is deleted by the agent.
+    pub archived: BTreeSet<String>,
+}
+
+/// Requests a move, a failover or an import, prints its progress, and returns its result.
 pub async fn transfer(
     path: &str,
     archive: Option<Upload>,
     client: &Client,
     console: &mut Console,
-) -> Result<(), CliError> {
+) -> Result<TransferOutcome, CliError> {
     let response = client
         .post_stream(path, archive, IDLE_TIMEOUT)
         .await
         .map_err(ApiError::for_single_attempt)?;
     let mut lines = ProgressLines::new(response);
     let mut status = StatusLine::new();
+    let mut outcome = TransferOutcome::default();
 
     // When each volume started its current pass. A move can copy twice: in advance while the task
     // runs, and again after it has stopped.
@@ -92,6 +102,7 @@ pub async fn transfer(
         let seconds = pass_start.elapsed().as_secs_f64();
 
         if let Some(warning) = warning {
+            status.clear(console);
             console.warn(&format!("{volume}: {warning}"));
         }
 
@@ -101,6 +112,7 @@ pub async fn transfer(
                 console,
             ),
             TransferStage::Stopping => {
+                status.clear(console);
                 console.note_once(&format!("{volume}: stopping the tasks that use it"))
             }
             // A report without bytes marks the start of a pass.
@@ -121,23 +133,30 @@ pub async fn transfer(
                 console.note(&format!(
                     "{volume}: copied {size} to {hostname} in {seconds:.1} s"
                 ));
+                outcome.archived.insert(volume);
             }
             TransferStage::Replacing => {
                 console.note_once(&format!("{volume}: replacing the data on {hostname}"))
             }
+            TransferStage::Synchronizing => status.update(
+                &format!("{volume}: waiting for the standby on {hostname} to catch up"),
+                console,
+            ),
+            TransferStage::Promoted => {
+                status.clear(console);
+                console.note(&format!("{volume}: promoted the standby on {hostname}"));
+                outcome.archived.remove(&volume);
+            }
             // A volume is *bound* to the node that has its data.
             TransferStage::Done => {
                 console.note(&format!("{volume}: bound to {hostname}"));
-                return Ok(());
+                return Ok(outcome);
             }
             TransferStage::Failed => {
                 status.clear(console);
                 return Err(reported_failure(&volume, &error.unwrap_or_default()));
             }
-            TransferStage::Planned
-            | TransferStage::Synchronizing
-            | TransferStage::Promoted
-            | TransferStage::Other(_) => {}
+            TransferStage::Planned | TransferStage::Other(_) => {}
         }
     }
 }

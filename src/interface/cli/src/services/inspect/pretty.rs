@@ -12,7 +12,7 @@ use peer_compose::syntax::port_label;
 use peer_model::spec::{
     PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, SCHEDULE_DEADLINE_LABEL, SCHEDULE_LABEL,
     SCHEDULE_OVERLAP_LABEL, SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL,
-    SCHEDULE_TIMEZONE_LABEL, STOP_AFTER_DISCONNECT_LABEL,
+    SCHEDULE_TIMEZONE_LABEL, STANDBY_LABEL, STOP_AFTER_DISCONNECT_LABEL,
 };
 use peer_model::units::{format_duration, format_size};
 use std::fmt::Write;
@@ -192,6 +192,9 @@ fn write_mode(out: &mut PrettyWriter, spec: &ServiceSpec) {
             " At Most Once:\t",
             format!("stops after {after} without contact"),
         );
+    }
+    if let Some(mode) = spec.label(STANDBY_LABEL) {
+        out.field(" Standby:\t", mode);
     }
 }
 
