@@ -107,7 +107,20 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Volume {{ $labels.volume }} on {{ $labels.node }} is unavailable"
-          description: "Its node is down or its data is missing, so its task is waiting. `peer doctor` names the ways to recover."
+          description: "Its node is down or its data is missing, so its task is waiting. `peer doctor` names the ways to recover, such as `peer volume failover`."
+      - alert: PeerStandbyNotCurrent
+        expr: max by (job, volume) (peer_volume_standby_info{state=~"behind|full|missing"}) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby of volume {{ $labels.volume }} is behind, full or missing"
+          description: "A failover would lose more than a few seconds of writes, or is impossible. `peer status` shows the cause."
+      - alert: PeerStandbyPromoted
+        expr: max by (job, subject) (peer_condition{kind=~"standby-promoted|standby-copy-kept"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "An old copy of volume {{ $labels.subject }} may have writes that the current data lacks"
+          description: "`peer status` shows where the copy is, and how to read or delete it."
       - alert: PeerBackupOverdue
         expr: max by (job, subject_kind, subject) (peer_condition{kind="backup-overdue"}) == 1
         for: 10m

@@ -13,6 +13,7 @@ mod recorder;
 mod routes;
 mod sampled;
 mod scrape;
+mod standby;
 
 pub use notices::NoticeCounters;
 pub use recorder::MetricsRecorder;
@@ -90,6 +91,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     canary::releases(&mut scrape, &snapshot.services);
     jobs::scheduled(&mut scrape, &runs);
     sampled::volumes(&mut scrape, &snapshot);
+    standby::add(&mut scrape, &snapshot);
     backups::add(&mut scrape, &snapshot);
     backups::add_cluster(&mut scrape, &cluster_backups);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);

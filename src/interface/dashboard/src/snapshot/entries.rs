@@ -2,7 +2,7 @@
 
 use crate::address_use::AddressUse;
 use crate::node_stats::{Usage, Utilization};
-use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
+use peer_core::view::{NetworkView, NodeView, ServiceView, StandbyView, TaskView, VolumeView};
 use peer_model::alerts::Alert;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{Addresses, NetworkSupport};
@@ -124,6 +124,18 @@ pub(super) fn volume(view: &VolumeView) -> Value {
         "services": view.services,
         "backup": backup,
         "backupError": failure.map(|failure| &failure.reason),
+        "standby": view.standby.as_ref().map(standby),
+    })
+}
+
+fn standby(view: &StandbyView) -> Value {
+    json!({
+        "node": view.hostname,
+        "mode": view.mode.map(|mode| mode.as_str()),
+        "state": view.state,
+        // Whole seconds keep most refreshes from changing the entry.
+        "lagSeconds": view.lag.map(|lag| lag.as_millis().div_ceil(1_000) as u64),
+        "canFailOver": !view.usable.is_empty(),
     })
 }
 

@@ -2,9 +2,11 @@
 
 import { card, inline, pageHeader, prose, serviceLink, statusText, table } from "../components.js";
 import { h } from "../dom.js";
-import { formatTime, sortedByName } from "../format.js";
+import { formatDuration, formatTime, sortedByName } from "../format.js";
 import { model } from "../model.js";
 import { status } from "../status.js";
+
+const STANDBY_TONES = { current: "good", copying: "busy" };
 
 export function volumesView() {
   const empty = {
@@ -21,14 +23,34 @@ export function volumesView() {
   ];
 }
 
-function volumeState({ name, node, available, missing, activity, backup }) {
+function volumeState({ name, node, available, missing, activity, backup, standby }) {
   if (!node) return statusText(status("quiet", "not bound to a node"));
   if (activity) return statusText(status("busy", `being ${activity}; its tasks are stopped`));
-  if (missing) return statusText(status("bad", "missing"));
-  if (available) return statusText(status("good", "bound"));
+  if (available && !missing) return statusText(status("good", "bound"));
+
+  const state = statusText(status("bad", missing ? "missing" : "unavailable"));
+  if (standby?.canFailOver) {
+    const advice = `To use the standby, make sure that ${node} is switched off: peer volume failover --force ${name}`;
+    return [state, prose(advice, "bad")];
+  }
+  if (missing) return state;
+
   const next = backup ? "To use the backup: peer volume restore" : "To start without the data: peer volume release";
   const advice = `The task waits for ${node}. ${next} ${name}`;
-  return [statusText(status("bad", "unavailable")), prose(advice, "bad")];
+  return [state, prose(advice, "bad")];
+}
+
+function standbyState({ standby }) {
+  if (!standby) return statusText(status("quiet", "none"));
+
+  const { node, state, mode } = standby;
+  const label = node ? `${state} on ${node}` : state;
+  return statusText(status(STANDBY_TONES[state] ?? "bad", mode ? `${label} (${mode})` : label));
+}
+
+function standbyLag({ standby }) {
+  const seconds = standby?.lagSeconds ?? null;
+  return seconds === null ? "" : formatDuration(seconds * 1000);
 }
 
 function lastBackup({ backup, backupError }) {
@@ -46,6 +68,8 @@ export function volumesTable(volumes, empty) {
     Node: (volume) => volume.node,
     Services: (volume) => inline(volume.services.map(serviceLink)),
     State: volumeState,
+    Standby: standbyState,
+    Lag: standbyLag,
     "Last backup": lastBackup,
   };
   return table({ label: "Volumes", rows: volumes, key: (volume) => volume.name, columns, empty });
