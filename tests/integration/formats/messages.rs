@@ -180,6 +180,7 @@ fn messages() -> Vec<Message> {
             certificates: vec![CertificateId::Added("shop".into())],
         },
         Message::DiskFailing,
+        Message::StandbyReports(super::standby::reports()),
     ]
 }
 

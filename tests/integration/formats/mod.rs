@@ -18,6 +18,7 @@ mod messages;
 mod records;
 mod schema;
 mod stacks;
+mod standby;
 
 use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};

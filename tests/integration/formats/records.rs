@@ -698,6 +698,10 @@ fn every_record_kind_matches_golden_bytes() {
             "Rollout-with-canary",
             &record(Key::Rollout(SERVICE), Some(with_canary)),
         );
+
+        for (name, record) in super::standby::extended_records(&samples) {
+            golden.value(name, &record);
+        }
     });
 }
 

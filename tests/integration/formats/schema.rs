@@ -25,7 +25,7 @@ use peer_model::stacks;
 use peer_model::tasks::{DesiredState, Slot, TaskPhase};
 use peer_model::trust::Role;
 use peer_model::trust::access::ClientRole;
-use peer_model::volumes::HoldPurpose;
+use peer_model::volumes::{HoldPurpose, standby};
 use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
 use serde_reflection::{
     ContainerFormat, Format, Named, Registry, Tracer, TracerConfig, VariantFormat,
@@ -56,7 +56,15 @@ fn trace() -> Registry {
         LimitScope,
         LeaseMessage,
         LogMessage,
+        standby::StandbyFault,
         Message
+    );
+    // The envelope appends these fields, so the tracer does not find them in their records.
+    trace_enums!(
+        tracer,
+        standby::EpochOrigin,
+        standby::Replication,
+        standby::StandbySupport
     );
     trace_enums!(
         tracer,
@@ -141,6 +149,7 @@ fn trace_commands() -> Registry {
         stacks::Section,
         stacks::Basis,
         stacks::StackAction,
+        standby::StandbyChange,
         io::VolumeChange,
         io::ContainerAccess,
         io::BarrierKind,
@@ -166,6 +175,7 @@ fn trace_commands() -> Registry {
         io::RepositoryError,
         io::RunError,
         io::StackError,
+        io::StandbyError,
         io::RequestError,
         io::WriteReceipt
     );
