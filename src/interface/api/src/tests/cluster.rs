@@ -173,7 +173,14 @@ impl Cluster {
     /// Submits a request that must succeed, without the API.
     #[track_caller]
     pub fn change(&mut self, request: Request) {
-        self.request(request, RequestOptions::default()).unwrap();
+        self.change_through(API_NODE, request);
+    }
+
+    /// Like [`Self::change`], but the agent of `node` submits the request.
+    #[track_caller]
+    pub fn change_through(&mut self, node: NodeId, request: Request) {
+        self.request(node, request, RequestOptions::default())
+            .unwrap();
         self.run(CHANGE_TIME);
     }
 
@@ -237,7 +244,7 @@ impl Cluster {
     fn serve_request(&mut self, request: Request, options: RequestOptions) -> Reply {
         if matches!(request, Request::Barrier(_)) {
             self.run(READ_TIME);
-            return self.request(request, options);
+            return self.request(API_NODE, request, options);
         }
 
         self.requests.push(request.clone());
@@ -245,17 +252,17 @@ impl Cluster {
             return reply;
         }
 
-        let reply = self.request(request, options);
+        let reply = self.request(API_NODE, request, options);
         self.run(CHANGE_TIME);
         reply
     }
 
-    /// Passes a request to the API's core, and waits for the reply.
-    fn request(&mut self, request: Request, options: RequestOptions) -> Reply {
+    /// Passes a request to the core of `node`, and waits for the reply.
+    fn request(&mut self, node: NodeId, request: Request, options: RequestOptions) -> Reply {
         self.request_count += 1;
         let id = RequestId(self.request_count);
         self.handle(
-            API_NODE,
+            node,
             Event::Request {
                 id,
                 request,
@@ -274,7 +281,7 @@ impl Cluster {
     }
 
     /// Handles an event and all events that follow from it.
-    fn handle(&mut self, id: NodeId, event: Event) {
+    pub fn handle(&mut self, id: NodeId, event: Event) {
         let now = self.now();
         let mut queue = VecDeque::from([(id, event)]);
 

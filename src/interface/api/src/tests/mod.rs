@@ -9,6 +9,7 @@ mod http;
 mod https;
 mod jobs;
 mod passthrough;
+mod standby;
 #[path = "../../../../node/operations/src/views.rs"]
 pub mod views;
 mod visualizer;
