@@ -19,6 +19,7 @@ use super::node::{Nodes, ProcessEnd};
 use super::notices;
 use super::plan::Plan;
 use super::requests::{Attempt, Requests};
+use super::standby;
 use super::trace::TimelineEvent;
 use crate::hash::Hash;
 use crate::rng::Rng;
@@ -374,6 +375,7 @@ impl Cluster {
         node.disk.crash(&mut self.disk_rng);
         if end == ProcessEnd::PowerLoss {
             node.clock.reboot(ctx.now);
+            node.is_off = true;
             node.reboots += 1;
             node.router.reset();
             node.watchdog.reset();
@@ -710,6 +712,12 @@ impl Cluster {
         self.check.ids.check_op_id(ctx, n, op);
         check::tasks::check_engine_op(ctx, &self.nodes, &self.check.records, n, &operation);
 
+        if let Some(volume) = standby::prepare_mounts(&mut self.nodes[n], &operation) {
+            let (_, host) = self.nodes[n].engine_and_host();
+            host.refuse(ctx, op, format!("the primary of {volume} is missing"));
+            return;
+        }
+
         let mut not_before = 0;
         if let EngineOp::Create(plan) = &operation {
             self.check.addresses.check_create(ctx, &self.nodes, n, plan);
@@ -798,6 +806,9 @@ impl Cluster {
             self.check.check_run_started(ctx, &self.nodes[n], task);
             self.check
                 .volumes
+                .check_started(ctx, &mut self.nodes, n, task);
+            self.check
+                .standby
                 .check_started(ctx, &mut self.nodes, n, task);
         }
 

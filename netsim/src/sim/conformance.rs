@@ -46,6 +46,7 @@ impl DriverHarness {
             nodes_without_router: (0..nodes).collect(),
             router_stall_permille: 0,
             workers: Vec::new(),
+            standby: None,
         };
         let plan = Plan {
             seed,

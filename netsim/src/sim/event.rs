@@ -144,6 +144,8 @@ pub enum SimEvent {
     Fault(usize),
     /// Ends the planned fault with this index.
     EndFault(usize),
+    /// Advances the standby volumes.
+    StandbyStep,
     /// Runs the periodic checks, once per second.
     Tick,
 }

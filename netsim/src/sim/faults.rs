@@ -12,6 +12,7 @@ use super::node::{Node, Nodes, ProcessEnd};
 use super::plan::{Fault, Plan, PlannedFault};
 use super::recovery::{PATIENCE_US, Recovery};
 use super::releases::NEXT_RELEASE;
+use super::standby::aim_fault;
 use super::trace::TimelineEvent;
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
@@ -64,6 +65,19 @@ impl FaultInjector {
     pub fn start(&mut self, ctx: &mut Context, cluster: &mut Cluster, fault_index: usize) {
         if ctx.faults_ended {
             return;
+        }
+
+        // The aimed fault takes the place of the planned one, so that it ends like any other.
+        if let Fault::VolumeCopy {
+            volume,
+            effect,
+            duration_ms,
+        } = &self.faults[fault_index].fault
+        {
+            let Some(aimed) = aim_fault(cluster, volume, *effect, *duration_ms) else {
+                return;
+            };
+            self.faults[fault_index].fault = aimed;
         }
 
         let fault = self.faults[fault_index].fault.clone();
@@ -120,6 +134,7 @@ impl FaultInjector {
             | Fault::EngineResponsesLost { .. }
             | Fault::EngineEventsLost { .. }
             | Fault::KillContainer { .. } => start_engine_fault(ctx, cluster, &fault),
+            Fault::VolumeCopy { .. } => unreachable!("the fault was not aimed: {fault:?}"),
         }
     }
 

@@ -13,6 +13,7 @@
 //! - `workload`, `joins`, `volumes`, `stacks`, `releases`, `faults`, `recovery`, `clients` and
 //!   `traffic` act on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
+//! - `standby` simulates the copies of standby volumes, their agents and their operators.
 //! - `acme` simulates a certificate authority and the agents' issuers.
 //! - `check` holds the invariant checks.
 //! - [`exemptions`] lists the known limitations that the checks allow.
@@ -58,6 +59,7 @@ pub mod shrink;
 pub(crate) mod spec;
 mod stacks;
 mod standalone;
+mod standby;
 pub mod timeline;
 pub mod trace;
 mod traffic;

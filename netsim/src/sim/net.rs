@@ -266,7 +266,7 @@ impl Net {
     }
 
     /// Returns the end of the longest active stall that affects either node.
-    fn stalled_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
+    pub fn stalled_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
         self.stalls
             .iter()
             .filter(|stall| stall.node == from || stall.node == to)

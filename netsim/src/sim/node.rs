@@ -12,6 +12,7 @@ use super::plan::{Fault, Plan};
 use super::releases::NEXT_RELEASE;
 use super::router::Router;
 use super::standalone::Standalone;
+use super::standby::storage::Storage;
 use crate::rng::Rng;
 use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
@@ -85,6 +86,8 @@ pub struct Node {
     pub router: Router,
     /// The node's containers that are not tasks.
     pub standalone: Standalone,
+    /// The data of the standby volumes.
+    pub standby: Storage,
     /// The role that the plan gives to this machine and to its replacements.
     pub planned_role: Role,
     /// The node's keys and credential.
@@ -122,6 +125,8 @@ pub struct Node {
     /// Whether other nodes reject this node's writes because its clock was days ahead. Replacing
     /// the machine resets it.
     pub writes_rejected: bool,
+    /// Whether the machine has lost its power, and has not started since.
+    pub is_off: bool,
     /// How often the machine has been powered off.
     pub reboots: u32,
     /// Whether the node's disk has ever been restored from a snapshot.
@@ -147,6 +152,7 @@ impl Node {
             .faults
             .iter()
             .any(|planned| matches!(planned.fault, Fault::DiskRollback { .. }));
+        let standby = conditions.standby.as_ref();
         let planned_role = if index > 0 && conditions.workers.contains(&index) {
             Role::Worker
         } else {
@@ -169,6 +175,7 @@ impl Node {
             acme_jobs: BTreeMap::new(),
             router: Router::new(plan, index),
             standalone: Standalone::default(),
+            standby: Storage::new(standby.map_or_else(Vec::new, |all| all.volumes.clone())),
             planned_role,
             identity: Identity::new(id, planned_role),
             is_founding_member: index < plan.nodes,
@@ -188,6 +195,7 @@ impl Node {
             restart_at: None,
             clock_jump_ms: 0,
             writes_rejected: false,
+            is_off: false,
             reboots: 0,
             was_restored: false,
             starts_from_snapshot: false,
@@ -262,6 +270,7 @@ impl Node {
     pub fn begin_generation(&mut self, ctx: &mut Context) {
         self.generation += 1;
         self.started_at = ctx.now;
+        self.is_off = false;
         self.running_release = self.installed_release;
         self.roster = Roster::new(&self.identity);
         self.busy_until = 0;
@@ -413,6 +422,11 @@ impl Nodes {
         self.index_of(id).is_none_or(|n| self[n].gone)
     }
 
+    /// Returns whether the machine of a node has no power, or was replaced.
+    pub fn is_off(&self, id: NodeId) -> bool {
+        self.index_of(id).is_none_or(|n| self[n].is_off)
+    }
+
     /// Returns the index of the node with this id, or `None` if its machine was replaced.
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
         self.by_id.get(&node).copied()
@@ -484,6 +498,7 @@ impl Nodes {
 
         node.disk.wipe();
         node.engine.wipe();
+        node.standby.wipe();
         node.router.reset();
         node.standalone = Standalone::default();
     }

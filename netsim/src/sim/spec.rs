@@ -251,7 +251,7 @@ pub fn network_json(name: &str, params: &NetworkParams) -> String {
 }
 
 /// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, if the
-/// change scales a global service, or if `secret_id` does not find the change's secret.
+/// change does not apply to it, or if `secret_id` does not find the change's secret.
 pub fn apply_change(
     spec_json: &str,
     change: &Change,
@@ -285,6 +285,17 @@ pub fn apply_change(
                 json!([{"SecretID": id, "SecretName": name, "File": file}]);
         }
         Change::Label { key, value } => spec["Labels"][key] = json!(value),
+        Change::RemoveLabel(key) => {
+            spec.get_mut("Labels")?.as_object_mut()?.remove(key)?;
+        }
+        Change::AddVolume(name) => {
+            let mounts = spec.pointer_mut("/TaskTemplate/ContainerSpec/Mounts")?;
+            let mounts = mounts.as_array_mut()?;
+            if mounts.iter().any(|mount| mount["Source"] == json!(name)) {
+                return None;
+            }
+            mounts.push(json!({"Type": "volume", "Source": name, "Target": format!("/{name}")}));
+        }
         Change::Force => {
             let count = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
             spec["TaskTemplate"]["ForceUpdate"] = json!(count + 1);

@@ -223,6 +223,8 @@ pub fn release_lost(ctx: &mut Context, cluster: &mut Cluster) {
         .inspect()
         .store()
         .volumes()
+        // The operator of a standby volume first tries a failover.
+        .filter(|binding| !cluster.nodes[leader].standby.is_simulated(&binding.name))
         .find(|binding| cluster.nodes.is_lost(binding.node) && binding.hold.is_none());
     if let Some(volume) = lost.map(|binding| binding.name.clone()) {
         release(ctx, cluster, leader, &volume);
@@ -230,14 +232,15 @@ pub fn release_lost(ctx: &mut Context, cluster: &mut Cluster) {
 }
 
 /// Returns true if everything that the node's queries show is durable.
-fn is_saved(node: &Node) -> bool {
+pub fn is_saved(node: &Node) -> bool {
     node.core.as_ref().is_some_and(|core| {
         let query = core.query();
         query.is_durable(query.latest_write())
     })
 }
 
-fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {
+/// Returns a node's view of a bound volume.
+pub fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {
     node.core
         .as_ref()?
         .query()

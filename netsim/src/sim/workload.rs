@@ -13,6 +13,7 @@ use super::releases;
 use super::requests::{Attempt, deliver_when_awake};
 use super::spec;
 use super::stacks::{Client, Sender, Sending};
+use super::standby::Standbys;
 use super::volumes::{self, VolumeMoves};
 use peer_core::Core;
 use peer_core::inspect::Inspector;
@@ -49,6 +50,8 @@ pub struct Workload {
     senders: Vec<Sender>,
     /// The volume moves in progress.
     pub moves: VolumeMoves,
+    /// The agents and the operator of the standby volumes.
+    pub standbys: Standbys,
 }
 
 impl Workload {
@@ -65,6 +68,7 @@ impl Workload {
             tokens: BTreeMap::new(),
             senders: Vec::new(),
             moves: VolumeMoves::default(),
+            standbys: Standbys::new(ctx, plan),
         }
     }
 
@@ -106,6 +110,17 @@ impl Workload {
                 for node in cluster.nodes.iter_mut() {
                     node.standalone.containers.remove(container);
                 }
+            }
+            Op::MoveVolume {
+                volume,
+                target,
+                copy_ms,
+            } if cluster.nodes[node].standby.is_simulated(volume) => {
+                let operator = &mut self.standbys.operator;
+                operator.move_volume(ctx, cluster, node, volume, *target, *copy_ms);
+            }
+            Op::FailOverVolume { volume } => {
+                self.standbys.operator.fail_over(ctx, cluster, node, volume);
             }
             Op::MoveVolume {
                 volume,
@@ -648,6 +663,7 @@ fn build_request(
         | Op::RunContainer { .. }
         | Op::RemoveContainer { .. }
         | Op::MoveVolume { .. }
+        | Op::FailOverVolume { .. }
         | Op::ReleaseVolume { .. }
         | Op::Stack { .. }
         | Op::SendUnknown { .. } => None,

@@ -236,6 +236,7 @@ impl World {
             SimEvent::RetryAttempt(attempt) => workload.retry_attempt(ctx, cluster, *attempt),
             SimEvent::Fault(index) => faults.start(ctx, cluster, index),
             SimEvent::EndFault(index) => faults.end(ctx, cluster, index),
+            SimEvent::StandbyStep => workload.standbys.step(ctx, cluster),
             SimEvent::Tick => self.tick(),
         }
     }
@@ -298,6 +299,7 @@ impl World {
 
         if ctx.faults_ended {
             make_operator_repairs(ctx, cluster);
+            self.workload.standbys.operator.repair_lost(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check);
             if self.convergence.converged_at.is_some() {
                 releases::check_feature_available(ctx, cluster);

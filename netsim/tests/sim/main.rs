@@ -28,6 +28,7 @@ mod rollback;
 mod short;
 mod simulator;
 mod stacks;
+mod standby;
 mod sweeps;
 mod trust;
 

@@ -20,6 +20,7 @@ use super::desired_state::{
 };
 use super::network::stale_table;
 use super::runs::unfinished_job;
+use super::standby::{replacement_allowance_us, unprotected_volume};
 use super::survivors::remaining_provisional;
 use super::volumes::remaining_hold;
 use super::{Checkers, live_tasks};
@@ -66,7 +67,8 @@ struct StoreVersion {
 pub struct ConvergenceChecker {
     faults_end_at: u64,
     tombstone_retention: Duration,
-    /// Extra time allowed for convergence, because a rollout is trying a broken image.
+    /// Extra time allowed for convergence, because a rollout is trying a broken image, or the
+    /// leader waits for the node of a standby.
     extra_convergence_us: u64,
     /// Since when all conditions have held.
     converged_since: Option<u64>,
@@ -104,7 +106,8 @@ impl ConvergenceChecker {
 
         // Keep the maximum, so that the extra time still applies after the failing rollout has
         // ended.
-        let allowance_us = failing_rollout_allowance_us(nodes, ctx.now);
+        let allowance_us =
+            failing_rollout_allowance_us(nodes, ctx.now) + replacement_allowance_us(nodes, ctx.now);
         self.extra_convergence_us = self.extra_convergence_us.max(allowance_us);
 
         let Some(Violation { invariant, message }) = self.unmet_condition(nodes, check, ctx.now)
@@ -197,6 +200,7 @@ impl ConvergenceChecker {
             .or_else(|| unconverged_service(nodes, now, core))
             .or_else(|| unfinished_drain(nodes, core))
             .or_else(|| remaining_hold(core))
+            .or_else(|| unprotected_volume(nodes, core, now))
             .or_else(|| remaining_provisional(core))
             .or_else(|| check.rebalance.unfinished(core))
             .or_else(|| stale_route(nodes, now, core))

@@ -7,6 +7,7 @@
 //! - E3: every node routes to exactly the serving tasks.
 
 use super::addresses::has_free_addresses;
+use super::standby::{can_have_copy, suitable_nodes};
 use super::{live_tasks, live_tasks_of};
 use crate::invariants::Violation;
 use crate::sim::clock::SECOND;
@@ -562,8 +563,20 @@ pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
     if crate::sim::spec::has_volume(spec) && !are_volume_nodes_active(core) {
         return false;
     }
+    if spec.standby().is_some() && !can_have_primary(core, spec) {
+        return false;
+    }
 
     has_free_addresses(core, spec)
+}
+
+/// Returns whether the nodes of the service's volumes can have a primary, as can an active node.
+fn can_have_primary(core: &Core, spec: &ServiceSpec) -> bool {
+    let store = core.inspect().store();
+    let mounts = spec.task.container.mounts.iter();
+    let mut bindings = mounts.filter_map(|mount| store.volume(mount.source.as_ref()?));
+
+    bindings.all(|binding| can_have_copy(core, binding.node)) && !suitable_nodes(core).is_empty()
 }
 
 /// Returns whether every volume in the cluster is bound to a node that is alive and active.

@@ -30,6 +30,7 @@ pub mod releases;
 mod rollout;
 pub mod runs;
 mod stacks;
+pub mod standby;
 mod survivors;
 pub mod tasks;
 mod tokens;
@@ -64,6 +65,7 @@ use releases::ReleaseChecker;
 use rollout::BudgetChecker;
 use runs::RunChecker;
 use stacks::StackChecker;
+use standby::StandbyChecker;
 use std::collections::BTreeMap;
 use survivors::SurvivorChecker;
 use tasks::TaskChecker;
@@ -102,6 +104,8 @@ pub struct Checkers {
     pub addresses: AddressChecker,
     /// Checks the data of bound volumes.
     pub volumes: VolumeChecker,
+    /// Checks the copies of standby volumes.
+    pub standby: StandbyChecker,
     /// Checks the reaction to the loss of the quorum.
     pub survivors: SurvivorChecker,
     /// Checks the planned moves of rebalancings.
@@ -147,6 +151,7 @@ impl Checkers {
             ids: IdChecker::new(nodes),
             addresses: AddressChecker::default(),
             volumes: VolumeChecker::default(),
+            standby: StandbyChecker::default(),
             survivors: SurvivorChecker::default(),
             rebalance: RebalanceChecker::new(timing.rebalance_delay),
             releases: ReleaseChecker::default(),
@@ -289,7 +294,8 @@ impl Checkers {
         core: &Core,
         entry: &Entry,
     ) {
-        if let Some(request) = self.history.check_entry(ctx, &self.log, core, entry) {
+        let request = self.history.check_entry(ctx, &self.log, core, entry);
+        if let Some(request) = request {
             let cluster = core.inspect().cluster_id();
             self.tokens
                 .check_request(ctx, cluster, entry.position, request);
@@ -302,6 +308,8 @@ impl Checkers {
             self.releases.record_committed(record);
             self.keys.check_record(ctx, n, record);
             self.canaries.record_committed(ctx, core, record);
+            self.standby
+                .check_committed(ctx, nodes, core, record, request);
             self.runs
                 .check_committed(ctx, &self.log, entry.position, record);
         }

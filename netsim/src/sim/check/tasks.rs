@@ -311,7 +311,7 @@ fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
 
 /// Returns whether a container may run under a permit from before its node's clocks stood still, or
 /// under one that the node granted itself with a lease from that time.
-fn may_have_stale_permit(node: &Node, container: &Container, now: u64) -> bool {
+pub fn may_have_stale_permit(node: &Node, container: &Container, now: u64) -> bool {
     let Some(permit) = container.plan.spec.container.stop_after_disconnect else {
         return false;
     };
@@ -355,7 +355,7 @@ fn is_rival(container: &Container, other: &Container) -> bool {
 
 /// Returns whether a node's machine and engine are running, and have had time to recover from
 /// faults. The agent may be dead or frozen, because the watchdog then stops the containers.
-fn can_stop_containers(node: &Node, now: u64) -> bool {
+pub fn can_stop_containers(node: &Node, now: u64) -> bool {
     if !node.engine.up {
         return false;
     }

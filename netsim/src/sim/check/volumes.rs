@@ -39,7 +39,12 @@ impl VolumeChecker {
             return;
         };
 
+        // A standby volume has its own checker.
         let node = &mut nodes[n];
+        if node.standby.is_simulated(&volume) {
+            return;
+        }
+
         let other_user = node
             .engine
             .users_of(&volume)

@@ -139,7 +139,8 @@ impl Container {
         }
     }
 
-    /// Returns the name of the container's volume. A simulated container has at most one.
+    /// Returns the name of the container's volume. Only a container with standby volumes can have
+    /// several.
     pub fn volume(&self) -> Option<String> {
         self.plan.written_volumes().pop()
     }

@@ -125,6 +125,12 @@ impl Host<'_> {
         !core.ports(service).is_empty() || !core.routes(service).is_empty()
     }
 
+    /// Refuses an operation before it reaches the engine.
+    pub fn refuse(self, ctx: &mut Context, op: OpId, reason: String) {
+        let result = refused(reason);
+        self.notify(ctx, EngineEvent::Done { op, result });
+    }
+
     /// Sends the result of an operation to the agent, unless the agent has restarted since it
     /// submitted the operation.
     pub fn respond(self, ctx: &mut Context, pending: &PendingOp, result: Result<(), OpError>) {

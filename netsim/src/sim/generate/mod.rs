@@ -14,6 +14,7 @@ mod placement;
 mod releases;
 mod routes;
 mod stacks;
+mod standby;
 mod trust;
 
 use super::plan::{Conditions, Fault, Plan};
@@ -117,6 +118,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     canary::add_canary_releases(&mut plan, profile);
     jobs::add_jobs(&mut plan);
     stacks::add_stack(&mut plan, profile);
+    standby::add_standby(&mut plan, profile);
     faults::add_forced_recovery(&mut plan, profile);
 
     // These come last, because earlier steps select services by their ports.
@@ -167,6 +169,7 @@ fn random_conditions(profile: Profile, rng: &mut Rng) -> Conditions {
         nodes_without_router: Vec::new(),
         router_stall_permille: 0,
         workers: Vec::new(),
+        standby: None,
     };
 
     // A disk snapshot that is older than the retention period could bring deleted records back.

@@ -26,6 +26,15 @@ pub enum Fault {
         /// Whether the whole machine loses power, which also kills its containers.
         power_loss: bool,
     },
+    /// Starts a fault on the node that has a copy of a standby volume at that time, if there is one.
+    VolumeCopy {
+        /// The volume's name.
+        volume: String,
+        /// The fault and its node.
+        effect: CopyFault,
+        /// How long the fault lasts.
+        duration_ms: u64,
+    },
     /// Kills the current leader's process and starts it again later.
     CrashLeader {
         /// Downtime before the next start.
@@ -311,6 +320,24 @@ pub struct Stall {
     pub until_ms: u64,
 }
 
+/// A fault that is aimed at the copies of a standby volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CopyFault {
+    /// The primary's machine loses power.
+    PowerOffPrimary,
+    /// The primary's agent is killed, and its containers keep running.
+    KillPrimaryAgent,
+    /// A partition separates the primary from all other nodes.
+    IsolatePrimary,
+    /// A partition separates the primary only from the standby.
+    SeparateCopies,
+    /// The standby's machine loses power.
+    PowerOffStandby,
+    /// The standby's disk is full.
+    FillStandby,
+}
+
 impl Fault {
     /// Returns whether the fault can keep nodes from communicating in time. Disk faults count,
     /// because an agent must persist a new generation before it sends messages.
@@ -374,6 +401,8 @@ impl Fault {
             | IsolateLeader { .. }
             | IsolateLeaderCrashOthers { .. }
             | PauseLeader { .. } => Vec::new(),
+            // Its node depends on the state of the cluster.
+            VolumeCopy { .. } => Vec::new(),
             // These affect all nodes.
             PacketLoss { .. }
             | Latency { .. }
@@ -420,6 +449,7 @@ impl Fault {
             | BandwidthLimit { duration_ms, .. }
             | RingPartition { duration_ms, .. }
             | Redeliver { duration_ms, .. }
+            | VolumeCopy { duration_ms, .. }
             | Suspend { duration_ms, .. } => *duration_ms,
             VmPause {
                 pause_ms,

@@ -7,7 +7,7 @@ mod fault;
 mod op;
 mod stack;
 
-pub use fault::{Fault, PlannedFault, Stall};
+pub use fault::{CopyFault, Fault, PlannedFault, Stall};
 pub use op::{
     CaParams, Change, JobParams, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams,
     UnknownKind, VolumeKind,
@@ -110,6 +110,31 @@ pub struct Conditions {
     /// Node 0 is always a full node at first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<usize>,
+    /// The standby volumes. With `None`, no node supports the label `peer.standby`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyConditions>,
+}
+
+/// The volumes that can get a standby, and the behaviour of their copies.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StandbyConditions {
+    /// The names of the volumes. Their data is simulated write by write, even without the label.
+    pub volumes: Vec<String>,
+    /// How long a conversion copies while the task runs, and how long a first snapshot takes.
+    pub full_copy_ms: u64,
+    /// Probability in permille that a conversion fails during the fault phase.
+    pub conversion_failure_permille: u32,
+    /// Indexes of the machines that cannot have a copy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes_without_btrfs: Vec<usize>,
+}
+
+impl StandbyConditions {
+    /// Returns whether machine `n` can have a copy.
+    pub fn has_btrfs(&self, n: usize) -> bool {
+        !self.nodes_without_btrfs.contains(&n)
+    }
 }
 
 /// An error from reading or writing a plan.

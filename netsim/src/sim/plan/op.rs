@@ -232,6 +232,12 @@ pub enum Op {
         /// How long the copy takes.
         copy_ms: u64,
     },
+    /// Promotes the standby of a volume, as `peer volume failover --force` does. Without
+    /// `peer.standby=auto`, the operator replaces a lost primary only while its machine is off.
+    FailOverVolume {
+        /// The volume's name.
+        volume: String,
+    },
     /// Deletes a volume's binding.
     ReleaseVolume {
         /// The volume's name.
@@ -527,4 +533,8 @@ pub enum Change {
         /// The label's value.
         value: String,
     },
+    /// Removes the label of the service that has this key.
+    RemoveLabel(String),
+    /// Mounts a further named volume. Does not apply if the service has none, or has this one.
+    AddVolume(String),
 }

@@ -96,6 +96,7 @@ pub(super) fn plan(nodes: usize, seed: u64) -> Plan {
         nodes_without_router: (0..nodes).collect(),
         router_stall_permille: 0,
         workers: Vec::new(),
+        standby: None,
     };
 
     Plan {
