@@ -12,6 +12,7 @@ use crate::volumes::on_disk;
 use bollard::models::SystemInfo;
 use bollard::query_parameters::ContainerArchiveInfoOptionsBuilder;
 use peer_model::engine::OpError;
+use peer_model::volumes::standby::CopyId;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -128,10 +129,20 @@ fn mount_obstacle(volumes: &Path, engine_pid: Option<i32>) -> Option<String> {
 
     let hidden = engine_mounts
         .iter()
-        .filter(|path| *path != volumes && path.starts_with(volumes))
+        .filter(|path| is_in_stored_volume(path, volumes))
         .find(|path| !own_mounts.contains(path))?;
     Some(format!(
         "only the engine sees the mount at {}",
         hidden.display()
     ))
+}
+
+/// Returns true if `path` is inside a volume whose files are in the directory `volumes`. The engine
+/// mounts those of a standby's copy there, but the agent reads them in that copy.
+fn is_in_stored_volume(path: &Path, volumes: &Path) -> bool {
+    let below = path.strip_prefix(volumes).ok();
+    let Some(name) = below.and_then(|below| below.iter().next()) else {
+        return false;
+    };
+    CopyId::parse_engine_name(&name.to_string_lossy()).is_none()
 }

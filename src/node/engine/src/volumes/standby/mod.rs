@@ -335,22 +335,48 @@ impl Volumes {
 
     /// Deletes the volume `name` from all copies, for the deletion of that volume.
     pub async fn delete_from_all_copies(&self, name: &str) -> Result<(), OpError> {
-        for (id, copy) in self.copies().await {
-            if copy.volumes.contains_key(name) {
-                self.delete_from_copy(id, name).await?;
-                continue;
-            }
+        for id in self.copies().await.into_keys() {
+            self.delete_from_standby(id, name).await?;
 
-            // The next snapshot of a set with other volumes no longer has this one.
-            let latest = match copy.role {
-                CopyRole::Standby { .. } => self.latest_snapshot(id).await?,
-                CopyRole::Writable => None,
-            };
-            if latest.is_some_and(|latest| latest.volumes.keys().eq([name])) {
-                self.delete_unused_copy(id, copy.role).await?;
+            // A standby may have become writable in the meantime.
+            let copy = self.copy(id).await;
+            if copy.is_ok_and(|copy| copy.volumes.contains_key(name)) {
+                self.delete_from_copy(id, name).await?;
             }
         }
         Ok(())
+    }
+
+    /// Removes a volume from the copy `id` if that is a standby, and the copy with its last volume.
+    /// The files go with the current snapshot.
+    async fn delete_from_standby(&self, id: CopyId, name: &str) -> Result<(), OpError> {
+        let is_standby = async || {
+            let copy = self.copy(id).await;
+            copy.is_ok_and(|copy| copy.role != CopyRole::Writable)
+        };
+        if !is_standby().await {
+            return Ok(());
+        }
+
+        // The lock of an unrelated standby may be taken for the whole of a long transfer.
+        let latest = self.latest_snapshot(id).await?;
+        if !latest.is_some_and(|latest| latest.volumes.contains_key(name)) {
+            return Ok(());
+        }
+
+        let _copy = self.lock_copy(id).await;
+        if !is_standby().await {
+            return Ok(());
+        }
+        let Some(mut latest) = self.latest_snapshot(id).await? else {
+            return Ok(());
+        };
+
+        latest.volumes.remove(name);
+        if latest.volumes.is_empty() {
+            return self.delete_locked_copy(id).await;
+        }
+        snapshots::write_latest(&self.mounted(id).await?, &latest).await
     }
 
     /// Deletes the volume `name` from its primary, if it has one, and with it a plain volume that

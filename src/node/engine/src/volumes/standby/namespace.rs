@@ -45,12 +45,14 @@ impl EngineNamespace {
         reached.into()
     }
 
-    /// Returns a command that runs `program` in this namespace. Dropping its child kills it.
+    /// Returns a command that runs `program` in this namespace. Dropping its child closes the
+    /// program's pipes, which ends a transfer.
     pub(super) fn command(&self, program: &str) -> Command {
+        // The programs read `/proc/self`, which exists only in the pid namespace of that `/proc`.
         let mut command = Command::new("nsenter");
         command
-            .arg(format!("--mount=/proc/{}/ns/mnt", self.pid))
-            .args(["--", program])
+            .args(["--target", &self.pid.to_string()])
+            .args(["--mount", "--pid", "--", program])
             .env("PATH", search_path())
             .env("LC_ALL", "C")
             .stdin(Stdio::null())

@@ -341,13 +341,7 @@ impl IncomingSnapshot<'_> {
             return Err(refused("the stream did not contain the announced snapshot"));
         }
         self.file_system.sync().await?;
-
-        let path = self.file_system.agent_path(LATEST);
-        let bytes = serde_json::to_vec(snapshot).map_err(refused)?;
-        on_disk("recording the snapshot", move || {
-            replace_file(&path, &bytes)
-        })
-        .await
+        write_latest(&self.file_system, snapshot).await
     }
 }
 
@@ -366,6 +360,18 @@ pub(super) async fn read_latest(
         // The file is also missing if the file system was unmounted, or the engine has stopped.
         Err(error) if error.kind() == io::ErrorKind::NotFound => snapshots.metadata().map(|_| None),
         Err(error) => Err(error),
+    })
+    .await
+}
+
+pub(super) async fn write_latest(
+    file_system: &FileSystem,
+    snapshot: &ReceivedSnapshot,
+) -> Result<(), OpError> {
+    let path = file_system.agent_path(LATEST);
+    let bytes = serde_json::to_vec(snapshot).map_err(refused)?;
+    on_disk("recording the snapshot", move || {
+        replace_file(&path, &bytes)
     })
     .await
 }

@@ -320,9 +320,9 @@ impl Conversions {
             };
 
             for name in attempt.conversion.volumes.keys() {
-                let cause =
-                    format!("its conversion has failed, so its data is unchanged: {reason}");
-                let fix = "remove the cause, and run `peer service update --force` for its service";
+                let cause = format!("the conversion failed: {reason}");
+                let fix = "its data is unchanged: remove the cause, and run `peer service update \
+                           --force` for its service";
                 let problem = NodeProblem::error(kind.clone(), cause, fix);
                 problems.push(problem.about(Subject::volume(name)));
             }
