@@ -14,7 +14,7 @@ use peer_model::record::RevisionId;
 use peer_model::tasks::{Slot, Task};
 use peer_model::volumes::{
     UNSELECTED_CAUSE, UNSELECTED_NODE, VOLUME_STOP_REASON, VolumeBinding, drain_advice,
-    recovery_advice, selection_advice, waiting_reason,
+    selection_advice,
 };
 use peer_scheduler::UnsuitableNode;
 
@@ -187,7 +187,7 @@ impl ServiceReconciler<'_> {
         let hostname = self.hostname(binding.node);
         let node = self.nodes.get(&binding.node);
         let Some(node) = node.filter(|node| !node.spec.removed) else {
-            let advice = recovery_advice(name);
+            let advice = binding.recovery_advice();
             return format!(
                 "volume {name} is on {hostname}, which is no longer in the cluster: {advice}"
             );
@@ -200,7 +200,7 @@ impl ServiceReconciler<'_> {
             return format!("volume {name} is on {hostname} ({problem}): {advice}");
         }
 
-        waiting_reason(name, &hostname, &problem.to_string(), can_move)
+        binding.waiting_reason(&hostname, &problem.to_string(), can_move)
     }
 
     /// Returns the node's hostname, or its id if the node is unknown.

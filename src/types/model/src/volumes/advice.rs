@@ -1,6 +1,6 @@
 //! The messages that explain why the data of a volume is unavailable, and what an operator can do.
 
-use super::DataLoss;
+use super::{DataLoss, VolumeBinding};
 use crate::problem::{ConditionKind, NodeProblem, Subject};
 use crate::spec::STATELESS_LABEL;
 use crate::volumes::names::directory_of;
@@ -53,6 +53,31 @@ impl DataLoss {
         };
 
         NodeProblem::error(ConditionKind::VolumeMissing, cause, fix).about(Subject::volume(volume))
+    }
+}
+
+impl VolumeBinding {
+    /// Like [`waiting_reason`], but names the failover if the volume has a standby.
+    pub fn waiting_reason(&self, hostname: &str, problem: &str, can_move: bool) -> String {
+        if can_move || self.replication.is_none() {
+            return waiting_reason(&self.name, hostname, problem, can_move);
+        }
+
+        let name = &self.name;
+        let advice = self.recovery_advice();
+        format!("volume {name} is on {hostname} ({problem}): wait for the node, or {advice}")
+    }
+
+    /// Like [`recovery_advice`], but names the failover if the volume has a standby. That command
+    /// reports if the standby is unusable, and names the restore then.
+    pub fn recovery_advice(&self) -> String {
+        let name = &self.name;
+        match self.replication {
+            Some(_) => {
+                format!("continue with the standby by running `peer volume failover {name}`")
+            }
+            None => recovery_advice(name),
+        }
     }
 }
 

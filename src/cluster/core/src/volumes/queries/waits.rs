@@ -9,7 +9,7 @@ use peer_model::ids::NodeId;
 use peer_model::nodes::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::tasks::Task;
-use peer_model::volumes::{VolumeBinding, unbound_waiting_reason, waiting_reason};
+use peer_model::volumes::{VolumeBinding, unbound_waiting_reason};
 use peer_store::Store;
 
 impl Query<'_> {
@@ -39,7 +39,7 @@ impl Query<'_> {
 
         // The data cannot be copied while the node or its engine is unavailable.
         let can_move = false;
-        Some(waiting_reason(&binding.name, &hostname, problem, can_move))
+        Some(binding.waiting_reason(&hostname, problem, can_move))
     }
 
     /// Like [`Self::data_wait_reason`], for data that has no binding. That includes a *separate*

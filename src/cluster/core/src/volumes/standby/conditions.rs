@@ -114,7 +114,8 @@ fn standby_problem(
             subject,
             format!("its standby on {host} is unavailable or has no copy{failure}"),
             format!(
-                "run `peer doctor` on {host}, or select another node with `peer node drain {host}`"
+                "run `peer doctor` on {host}, or select another node with `peer node update \
+                 --availability drain {host}`"
             ),
         )),
         (StandbyState::Missing, None) => unassigned_standby(query, set, writers),
@@ -208,6 +209,12 @@ fn advise_failover(
 
     let advice = failover_advice(set.name(), &host);
     let advice = match view.mode {
+        // Only the end of the task's permit proves that it has stopped, and that agent renews it.
+        Some(StandbyMode::Auto) if query.cluster.members.is_reachable(set.node) => format!(
+            "{copy}, but peer does not fail over by itself while the agent on {host} responds: \
+             repair that node, or run `peer volume failover --force {}`",
+            set.name()
+        ),
         Some(StandbyMode::Auto) => format!(
             "{copy}, and peer fails over once the task has certainly stopped, unless the lag was \
              over {}: otherwise, {advice}",
