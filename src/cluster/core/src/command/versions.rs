@@ -43,8 +43,13 @@ fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError>
         return Ok(());
     }
 
+    // An admitted node whose agent has never appeared has no task, and may never start. If that
+    // agent is too old, it stops when it receives the minimum.
+    let mut described = cluster.store.nodes();
+    described.retain(|node| cluster.store.description(*node).is_some());
+
     let others = cluster.members.others().map(|member| member.node);
-    let members: BTreeSet<NodeId> = others.chain(cluster.store.nodes()).collect();
+    let members: BTreeSet<NodeId> = others.chain(described).collect();
     let mut outdated: Vec<String> = members
         .into_iter()
         .filter(|node| !cluster.members.is_removed(*node) && may_lack(feature, *node, cluster))

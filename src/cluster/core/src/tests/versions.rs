@@ -90,6 +90,15 @@ fn older_agent_can_neither_start_nor_join_after_a_feature_was_used() {
 }
 
 #[test]
+fn admitted_node_that_never_started_blocks_no_feature() {
+    let mut node = SingleNode::new_leader();
+    restart(&mut node, NEXT).unwrap();
+    admit(&mut node, NEXT).unwrap();
+
+    use_next_feature(&mut node).unwrap();
+}
+
+#[test]
 fn running_agent_stops_when_the_minimum_exceeds_its_version() {
     let mut node = SingleNode::new_leader();
     let record = (Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(())));
