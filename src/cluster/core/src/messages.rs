@@ -261,9 +261,9 @@ impl Core {
                 node: from,
                 at: now.mono,
             }),
-            Message::StandbyReports(standbys) => {
-                cluster.standby_reports.record(from, standbys, now.mono)
-            }
+            Message::StandbyReports(standbys) => cluster
+                .standby_reports
+                .record(from, standbys, outbox, now.mono),
             Message::ClockRequest => {
                 let response = Message::ClockResponse { wall: now.wall };
                 cluster.members.send(from, &response, outbox);

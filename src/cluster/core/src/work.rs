@@ -50,6 +50,8 @@ pub(crate) enum Change<'a> {
     /// The cluster keys of this node may have changed, and with them the values that it can
     /// decrypt.
     Keyring,
+    /// A report shows that a standby has become current, or no longer is.
+    StandbyState,
 }
 
 impl WorkKind {
@@ -92,11 +94,13 @@ impl WorkKind {
             Self::SpareImages => match change {
                 Change::Record(key) => is_read_for_spare_images(key),
                 Change::Liveness | Change::Keyring => true,
+                Change::StandbyState => false,
             },
             Self::Deletions => matches!(change, Change::Record(Key::Deletion(_) | Key::VoterSet)),
             Self::Standbys => matches!(
                 change,
                 Change::Liveness
+                    | Change::StandbyState
                     | Change::Record(
                         Key::Volume(_)
                             | Key::Service(_)

@@ -31,6 +31,7 @@ mod restored_ports;
 mod sealing;
 mod services;
 mod stacks;
+mod standby;
 mod versions;
 mod volumes;
 mod work;

@@ -75,5 +75,8 @@ fn many_changes_announce_only_their_kind_once() {
     }
     node.drain();
 
-    assert_eq!(node.changed_work, [WorkKind::SpareImages]);
+    assert_eq!(
+        node.changed_work,
+        [WorkKind::SpareImages, WorkKind::Standbys]
+    );
 }

@@ -242,3 +242,44 @@ fn writer_of_remote_volume_that_ran_without_permit_gets_time_to_obtain_one() {
     harness.run(secs(10));
     assert!(harness.first_op_time("stop").is_some());
 }
+
+/// Returns the grace period of the first stop of a running task with `peer.standby=auto`, and a
+/// permit of 30 s. `stop` causes that stop.
+fn auto_standby_stop_grace(stop: impl Fn(&mut Harness)) -> Duration {
+    let mut service_spec = at_most_once_spec();
+    service_spec.task.container.standby = Some(peer_model::spec::StandbyMode::Auto);
+
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, service_spec));
+    harness.run(secs(1));
+    harness.grant_permit(1, secs(0));
+    harness.run(secs(1));
+
+    stop(&mut harness);
+    harness.run(secs(40));
+
+    let mut graces = harness.ops.iter().filter_map(|(_, op)| match op {
+        EngineOp::Stop { grace, .. } => Some(*grace),
+        _ => None,
+    });
+    graces.next().unwrap()
+}
+
+#[test]
+fn task_with_auto_standby_gets_short_grace_only_when_its_permit_ends() {
+    let fencing_grace = peer_model::limits::AUTO_FAILOVER_GRACE;
+    assert_eq!(auto_standby_stop_grace(|_| {}), fencing_grace);
+
+    let shut_down = |harness: &mut Harness| harness.set_desired(1, DesiredState::Shutdown);
+    assert_eq!(auto_standby_stop_grace(shut_down), secs(10));
+
+    // The permit has 4 s left, and the stop must not outlast it by more than the short grace.
+    let shut_down_late = |harness: &mut Harness| {
+        harness.run(secs(25));
+        shut_down(harness);
+    };
+    assert_eq!(
+        auto_standby_stop_grace(shut_down_late),
+        secs(4) + fencing_grace
+    );
+}

@@ -206,11 +206,16 @@ impl<'a> Plan<'a> {
         }
 
         // A reboot must not cause a full copy to another node.
+        self.absence(node.id)
+            .is_none_or(|absence| absence < STANDBY_REPLACEMENT_DELAY)
+    }
+
+    /// Returns for how long a member has been away or down, if it is.
+    fn absence(&self, node: NodeId) -> Option<Duration> {
         let mut members = self.cluster.members.others();
-        let absence = members
-            .find(|member| member.node == node.id && member.liveness > Liveness::Suspect)
-            .map(|member| self.now.mono.since(member.since));
-        absence.is_none_or(|absence| absence < STANDBY_REPLACEMENT_DELAY)
+        members
+            .find(|member| member.node == node && member.liveness > Liveness::Suspect)
+            .map(|member| self.now.mono.since(member.since))
     }
 
     /// Returns the changes of an automatic failover of `set`, if it is safe now.
@@ -221,7 +226,7 @@ impl<'a> Plan<'a> {
         }
 
         let tasks = self.writing_tasks(set);
-        if !tasks.iter().any(|task| task.desired.is_live()) {
+        if !tasks.iter().any(|task| task.desired.is_live()) && !self.has_unplaced_writer(set) {
             return Changes::new();
         }
         let may_write = tasks.iter().any(|task| self.may_run(task, permits));
@@ -260,17 +265,27 @@ impl<'a> Plan<'a> {
 
     /// Returns the unfinished tasks on the primary's node that write to a volume of `set`.
     fn writing_tasks(&self, set: &VolumeSet<'_>) -> Vec<&'a Task> {
-        let ClusterState { store, specs, .. } = self.cluster;
-        let writes_to_set = |task: &&Task| {
-            let mut claims = specs.claims(task, store).into_iter();
-            claims.any(|claim| claim.binds() && set.names().any(|name| name == claim.name))
-        };
-
+        let store = &self.cluster.store;
         store
             .tasks_on(set.node)
             .filter(|task| !task.is_finished(store.status_of(task)))
-            .filter(writes_to_set)
+            .filter(|task| self.writes_to(task, set))
             .collect()
+    }
+
+    /// Returns true if a task waits for the primary's node. That node may have been lost while a
+    /// hold had stopped its tasks.
+    fn has_unplaced_writer(&self, set: &VolumeSet<'_>) -> bool {
+        let tasks = self.cluster.store.tasks();
+        tasks
+            .filter(|task| task.node.is_none() && task.desired.is_live())
+            .any(|task| self.writes_to(task, set))
+    }
+
+    fn writes_to(&self, task: &Task, set: &VolumeSet<'_>) -> bool {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let mut claims = specs.claims(task, store).into_iter();
+        claims.any(|claim| claim.binds() && set.names().any(|name| name == claim.name))
     }
 
     /// Returns true if an unfinished task on an unreachable node may be running.
@@ -288,7 +303,9 @@ impl<'a> Plan<'a> {
 
     /// Returns the standby to promote, if one was close behind when the primary last had contact.
     fn recent_standby(&self, set: &VolumeSet<'_>, permits: &PermitTable) -> Option<UsableStandby> {
+        // A task that needed no permit may have written long after the node's last request for one.
         let silence = self.now.mono.since(permits.last_contact(set.node));
+        let silence = silence.min(self.absence(set.node).unwrap_or(Duration::MAX));
         let specs = self.specs_of(set);
 
         let standbys = set.usable_standbys(self.cluster, self.now.mono);

@@ -121,9 +121,11 @@ impl Query<'_> {
         let cluster = self.cluster;
         let node = set.replication.standby;
 
-        let mut usable = set.usable_standbys(cluster, self.now.mono);
-        let own = usable.iter().find(|standby| Some(standby.node) == node);
+        let complete = set.complete_standbys(cluster, self.now.mono);
+        let own = complete.iter().find(|standby| Some(standby.node) == node);
         let lag = own.map(|standby| standby.lag);
+
+        let mut usable = set.usable_standbys(cluster, self.now.mono);
         usable.retain(|standby| self.is_responsive(standby.node));
 
         let report = node.and_then(|node| set.reports(cluster, self.now.mono).remove(&node));

@@ -6,13 +6,19 @@
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
+use crate::work::Change;
 use peer_model::ids::NodeId;
+use peer_model::limits::STANDBY_BEHIND_LAG;
 use peer_model::time::MonoTime;
-use peer_model::volumes::standby::{CopyId, StandbyReport};
+use peer_model::volumes::standby::{CopyId, StandbyFault, StandbyReport};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// How long after its last report a node still counts as having its standbys. A node reports the
+/// deletion of its last one only once, and that message can be lost.
+const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The reports of all nodes, as this node has received them.
 pub struct StandbyReports {
@@ -25,6 +31,24 @@ struct NodeReports {
     standbys: Vec<StandbyReport>,
 }
 
+impl NodeReports {
+    /// Returns the source and the volumes of each standby that is neither behind nor full.
+    fn current(&self, now: MonoTime) -> Vec<(CopyId, &BTreeSet<String>)> {
+        let mut current = Vec::new();
+        for report in &self.standbys {
+            let Some(snapshot) = &report.snapshot else {
+                continue;
+            };
+
+            let lag = snapshot.age.saturating_add(now.since(self.received));
+            if lag <= STANDBY_BEHIND_LAG && report.fault != Some(StandbyFault::Full) {
+                current.push((report.source, &snapshot.volumes));
+            }
+        }
+        current
+    }
+}
+
 impl StandbyReports {
     /// Creates the empty table of an agent that starts at `now`.
     pub fn new(now: MonoTime) -> Self {
@@ -34,16 +58,29 @@ impl StandbyReports {
         }
     }
 
-    /// Replaces the reports of `node`.
-    pub fn record(&mut self, node: NodeId, standbys: Vec<StandbyReport>, now: MonoTime) {
-        if standbys.is_empty() {
-            self.by_node.remove(&node);
-            return;
+    /// Replaces the reports of `node`. Announces work if a standby has become current, or no longer
+    /// is, because that decides whether older copies are still needed.
+    pub fn record(
+        &mut self,
+        node: NodeId,
+        standbys: Vec<StandbyReport>,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) {
+        let new = NodeReports {
+            received: now,
+            standbys,
+        };
+        let old = self.by_node.remove(&node);
+
+        let was_current = old.as_ref().map(|old| old.current(now));
+        if was_current.unwrap_or_default() != new.current(now) {
+            outbox.announce_change(Change::StandbyState);
         }
 
-        let received = now;
-        self.by_node
-            .insert(node, NodeReports { received, standbys });
+        if !new.standbys.is_empty() {
+            self.by_node.insert(node, new);
+        }
     }
 
     /// Returns the report of each node that has a standby of `source`, with its age as of `now`.
@@ -61,6 +98,12 @@ impl StandbyReports {
             reports.insert(*node, report);
         }
         reports
+    }
+
+    /// Returns true if `node` has recently confirmed that it still has its standbys.
+    pub fn is_confirmed(&self, node: NodeId, now: MonoTime) -> bool {
+        let reports = self.by_node.get(&node);
+        reports.is_some_and(|reports| now.since(reports.received) <= REPORT_LIFETIME)
     }
 
     /// Returns for how long this agent has been able to receive reports.
@@ -85,5 +128,5 @@ pub fn publish(
             cluster.members.send_bytes_now(node, bytes.clone(), outbox);
         }
     }
-    cluster.standby_reports.record(me, standbys, now);
+    cluster.standby_reports.record(me, standbys, outbox, now);
 }

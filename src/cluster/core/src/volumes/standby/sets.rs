@@ -81,6 +81,13 @@ impl VolumeSet<'_> {
     /// Returns the standbys that could be promoted, the most recent one first. A node keeps its
     /// standby until its successor has one, so there can be several.
     pub fn usable_standbys(&self, cluster: &ClusterState, now: MonoTime) -> Vec<UsableStandby> {
+        let mut standbys = self.complete_standbys(cluster, now);
+        standbys.retain(|standby| cluster.standby_reports.is_confirmed(standby.node, now));
+        standbys
+    }
+
+    /// Like [`Self::usable_standbys`], but includes those of nodes that have stopped reporting.
+    pub fn complete_standbys(&self, cluster: &ClusterState, now: MonoTime) -> Vec<UsableStandby> {
         let mut standbys = Vec::new();
         for (node, report) in self.reports(cluster, now) {
             let copy = report.copy;
