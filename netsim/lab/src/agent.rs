@@ -1,7 +1,9 @@
 //! Control of the lab's agents, of the `peer` client, and of each node's simulated power supply.
 
 use super::http::request;
-use super::process::{MARKER_ENV, kill, running_pid, search_path, sh, shell, write_pid_file};
+use super::process::{
+    MARKER_ENV, kill, running_pid, search_path, sh, sh_ok, shell, write_pid_file,
+};
 use super::wait_until;
 use super::{Lab, STARTUP_TIMEOUT, address, namespace};
 use anyhow::{Context, Result, bail, ensure};
@@ -305,8 +307,11 @@ impl Lab {
     pub fn power_off(&self, node: usize) -> Result<()> {
         self.set_link(node, false)?;
 
-        if self.is_agent_running(node) {
+        if let Ok(pid) = self.agent_pid(node) {
             self.kill_agent(node)?;
+
+            // The agent's children, such as `btrfs receive`, are in its session. Usually it has none.
+            sh_ok(&format!("kill -KILL $(ps -o pid= --sid {pid})"));
         }
         self.kill_network_daemon(node)?;
         self.kill_engine(node)

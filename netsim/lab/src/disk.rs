@@ -29,7 +29,7 @@ impl Lab {
             "the engine of node {node} is running: stop it before changing its disk"
         );
 
-        let path = self.node_dir(node).join("data");
+        let path = self.engine_data_dir(node);
         let data = path.display();
         self.sh(&format!(
             "mv {data} {data}.was && mkdir {data} \

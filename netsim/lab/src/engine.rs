@@ -36,7 +36,7 @@ impl Lab {
         if self.is_engine_running(node) {
             bail!("the engine of node {node} is already running");
         }
-        fs::create_dir_all(self.node_dir(node).join("data"))?;
+        fs::create_dir_all(self.engine_data_dir(node))?;
 
         // The start script writes the pid to this file. Remove the file of a previous start, so
         // that it is not mistaken for the new one.
@@ -255,6 +255,11 @@ impl Lab {
 
     fn engine_pid_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("engine.pid")
+    }
+
+    /// Returns the engine's data directory. Mounts below it are visible only to the engine.
+    pub fn engine_data_dir(&self, node: usize) -> PathBuf {
+        self.node_dir(node).join("data")
     }
 
     /// Returns the path of the engine's log.

@@ -41,6 +41,7 @@ pub mod process;
 pub mod sandbox;
 pub mod self_signed;
 pub mod soak;
+pub mod standby;
 mod state;
 mod teardown;
 mod wait;

@@ -36,7 +36,14 @@ impl Lab {
             try_remove_cgroups(&cgroup_name(dir))
         })?;
 
+        // The kernel detaches the loop device of a standby volume some time after its last unmount.
         let dir = dir.display();
+        wait_until("the lab's loop devices are gone", REMOVAL_TIMEOUT, || {
+            !sh_ok(&format!(
+                "grep -qs ^{dir}/ /sys/block/loop*/loop/backing_file"
+            ))
+        })?;
+
         wait_until(&format!("{dir} is gone"), REMOVAL_TIMEOUT, || {
             sh_ok(&format!("rm -rf --one-file-system {dir}"))
         })

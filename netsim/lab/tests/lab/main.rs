@@ -64,5 +64,6 @@ mod shared_labs;
 mod soak;
 mod ssh;
 mod stacks;
+mod standby;
 mod support;
 mod volumes;

@@ -281,7 +281,7 @@ impl Cluster {
     }
 
     /// Formats the nodes, services, status and tasks as seen by `node`, for failure messages.
-    fn describe(&self, node: usize) -> String {
+    pub fn describe(&self, node: usize) -> String {
         let mut outputs = vec![
             self.try_peer(node, &["node", "ls"]),
             self.try_peer(node, &["service", "ls"]),

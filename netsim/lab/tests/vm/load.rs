@@ -29,7 +29,7 @@ fn get_within(node: usize, port: u16, timeout: Duration) -> Result<String> {
 }
 
 /// Returns how many times slower the machines' clocks run than the host's.
-fn clock_slowdown() -> u32 {
+pub fn clock_slowdown() -> u32 {
     std::env::var("VM_SLOWDOWN").unwrap().parse().unwrap()
 }
 

@@ -20,5 +20,6 @@ mod migrate;
 mod power;
 mod reboot;
 mod scenario;
+mod standby;
 mod system;
 mod wireguard;

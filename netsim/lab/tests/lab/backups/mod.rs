@@ -6,6 +6,7 @@ mod faults;
 mod postgres;
 mod repositories;
 mod restores;
+mod standby;
 
 use crate::support::{Cluster, KillOnDrop, output_text};
 use crate::volumes::volume_dir;
