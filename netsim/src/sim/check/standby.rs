@@ -444,12 +444,16 @@ pub fn suitable_nodes(core: &Core) -> Vec<NodeId> {
         .collect()
 }
 
-/// Returns the standby of `binding` on `node`, if it has a complete snapshot, as that snapshot's
-/// true time.
-fn snapshot_time(node: &Node, binding: &VolumeBinding) -> Option<u64> {
+/// Returns the true time of the snapshot in the standby of `binding` on `node`, if it has all
+/// volumes that are in the set according to `leader`.
+fn snapshot_time(node: &Node, leader: &Core, binding: &VolumeBinding) -> Option<u64> {
     let (_, standby) = node.standby.standby_of(binding.replication?.primary)?;
     let snapshot = standby.snapshot.as_ref()?;
-    let is_complete = snapshot.volumes.contains_key(&binding.name);
+
+    let bindings = leader.inspect().store().volumes();
+    let is_complete = bindings
+        .filter(|other| other.replication == binding.replication)
+        .all(|other| snapshot.volumes.contains_key(&other.name));
     is_complete.then_some(snapshot.requested_at)
 }
 
@@ -489,7 +493,8 @@ fn unmet_request(nodes: &Nodes, leader: &Core, item: &StandbyWork, now: u64) -> 
         .find(|node| *node != binding.node)?;
 
     let standby = replication.standby.filter(|node| !nodes.is_lost(*node));
-    let taken_at = standby.and_then(|node| snapshot_time(&nodes[nodes.index_of(node)?], binding));
+    let taken_at =
+        standby.and_then(|node| snapshot_time(&nodes[nodes.index_of(node)?], leader, binding));
     if taken_at.is_some_and(|at| Duration::from_micros(now - at) <= STANDBY_BEHIND_LAG) {
         return None;
     }
@@ -521,12 +526,13 @@ pub fn missing_advice(nodes: &Nodes, leader: usize, item: &StandbyWork) -> Optio
         return None;
     }
 
+    let core = nodes[leader].core.as_ref()?;
     let lost = &item.binding;
     let (n, _) = nodes
         .running_cores()
-        .find(|(n, _)| snapshot_time(&nodes[*n], lost).is_some())?;
+        .find(|(n, _)| snapshot_time(&nodes[*n], core, lost).is_some())?;
 
-    let conditions = nodes[leader].core.as_ref()?.query().conditions();
+    let conditions = core.query().conditions();
     let command = "peer volume failover --force";
     if conditions.iter().any(|each| each.fix.contains(command)) {
         return None;
