@@ -290,7 +290,7 @@ impl VolumeError {
                 | Self::Busy(_)
                 | Self::HoldLost(_)
                 | Self::JobRunning { .. }
-                | Self::Engine(OpError::Unreachable(_))
+                | Self::Engine(OpError::Unreachable(_) | OpError::Busy(_))
         )
     }
 

@@ -69,7 +69,8 @@ impl Walk {
     /// Returns the entry of `root`, and the walk through its content.
     pub fn start(root: &Path) -> io::Result<(Entry, Self)> {
         // The operator may have replaced the top directory with a link. A container cannot.
-        let top = Entry::open(CWD, &root.canonicalize()?, ".".into())?;
+        // The dot follows that link. Resolving the path would break one through `/proc/PID/root`.
+        let top = Entry::open(CWD, &root.join("."), ".".into())?;
 
         let mut walk = Self {
             directories: Vec::new(),

@@ -99,7 +99,9 @@ impl Volumes {
         for name in names {
             let is_copied = transfers.iter().any(|transfer| transfer.name == name);
             if !is_copied && self.find(name).await?.is_some() {
-                return Err(refused(format!("volume {name} was created meanwhile")));
+                return Err(OpError::Busy(format!(
+                    "volume {name} was created meanwhile"
+                )));
             }
             self.remove_stopped_users(name).await?;
         }

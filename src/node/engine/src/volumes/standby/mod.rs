@@ -280,11 +280,12 @@ impl Volumes {
     /// Deletes a volume's data from a writable copy, and the copy with its last volume. Fails if a
     /// container other than a stopped task mounts it.
     pub async fn delete_from_copy(&self, id: CopyId, name: &str) -> Result<(), OpError> {
-        // The engine's name stands for itself only once the volume is no longer in use.
-        let is_in_use = self.primary_of(name).await == Some(id);
         let engine_name = id.engine_name(name);
-        let known_name = if is_in_use { name } else { &engine_name };
-        self.remove_plain(known_name).await?;
+        self.find_removable(&engine_name).await?;
+
+        // From here on, nothing creates the engine's volume again, and a crash ends in the deletion.
+        self.set_use(id, name, VolumeUse::Abandoned).await?;
+        self.remove_plain(&engine_name).await?;
 
         let _copy = self.lock_copy(id).await;
         let Ok(copy) = self.copy(id).await else {
@@ -294,7 +295,6 @@ impl Volumes {
             return self.delete_locked_copy(id).await;
         }
 
-        self.set_use(id, name, VolumeUse::Abandoned).await?;
         if self.has_image(id).await? {
             let file_system = self.mounted(id).await?;
             file_system

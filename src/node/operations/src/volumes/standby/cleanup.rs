@@ -75,8 +75,9 @@ impl VolumeService {
         for name in copy.volumes.keys() {
             // A running conversion owns the volume's state.
             if let Some(_converting) = self.conversions.lock(name, Duration::ZERO).await {
-                self.volumes.discard_conversion(name).await?;
+                let discarded = self.volumes.discard_conversion(name).await;
                 self.clean_up_volume(id, name, &work).await?;
+                discarded?;
             }
         }
 
@@ -154,7 +155,9 @@ impl VolumeService {
 
         let is_deleted = match (state, item) {
             (VolumeUse::Promoted, _) => return Ok(Some(VolumeStep::Retire(VolumeUse::Kept))),
-            (VolumeUse::InUse, Some(item)) if item.binding.node != self.node => {
+            (VolumeUse::InUse | VolumeUse::Converted, Some(item))
+                if item.binding.node != self.node =>
+            {
                 let is_superseded = replication.is_some_and(|state| state.contains_writes_of(id));
                 let state = match is_superseded {
                     true => VolumeUse::Superseded,

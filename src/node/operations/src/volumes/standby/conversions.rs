@@ -298,8 +298,12 @@ impl Conversions {
             return;
         };
 
-        // Without a quorum, nothing was stopped or copied, or only the last step is left.
-        if !matches!(error, VolumeError::Request(RequestError::NoQuorum { .. })) {
+        // The wait for a quorum or for a job has a condition of its own, and no time limit.
+        let is_waiting = matches!(
+            error,
+            VolumeError::Request(RequestError::NoQuorum { .. }) | VolumeError::JobRunning { .. }
+        );
+        if !is_waiting {
             attempt.brief_failures += 1;
         }
         attempt.state = if error.may_end_soon() && attempt.brief_failures < MAX_BRIEF_FAILURES {

@@ -7,7 +7,8 @@
 //! lock ensures that, so the data is safe even if the leader ends the hold.
 
 use super::conversions::Conversion;
-use crate::volumes::hold::Holds;
+use crate::SnapshotScope;
+use crate::volumes::hold::{Holds, check_interruptible};
 use crate::volumes::locks::NameGuard;
 use crate::volumes::server::{EXIT_TIMEOUT, LOCK_TIMEOUT, THIS_NODE};
 use crate::volumes::{Coordinator, VolumeError, VolumeService};
@@ -91,8 +92,12 @@ impl VolumeService {
         }
 
         let losses = self.check_bound_volumes().await?;
+        let snapshot = self.agent.snapshot(SnapshotScope::VOLUMES).await?;
         for name in &conversion.copied {
             self.volumes.discard_conversion(name).await?;
+            if let Some(view) = snapshot.volume(name) {
+                check_interruptible(view)?;
+            }
 
             // A volume that is missing must not become an empty primary.
             if let Some(loss) = losses.get(name) {

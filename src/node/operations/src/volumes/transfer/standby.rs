@@ -135,7 +135,7 @@ impl Transfer {
 
         for (name, _) in &failover.volumes {
             let progress = VolumeProgress {
-                warning: Some(failover.loss.clone()).filter(|_| *name == self.name),
+                warning: (*name == self.name).then(|| failover.loss.clone()),
                 ..self.report(TransferStage::Promoted, name)
             };
             let _ = reports.try_send(progress.into());
