@@ -3,12 +3,14 @@
 //! 1. The node reports the shutdown in its *description*, the record with its facts about itself.
 //!    Other replicas then get the traffic, and the leader moves the tasks that can run elsewhere.
 //! 2. The executor stops the remaining tasks, each with its grace period.
+//! 3. The standbys of this node's volumes receive the last writes, so that a failover loses none.
 //!
-//! Both steps have a timeout, so that a machine without a working cluster still shuts down.
+//! Each step has a timeout, so that a machine without a working cluster still shuts down.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::outbox::Outbox;
 use crate::planning::node_infos;
+use crate::volumes::standby::sets;
 use peer_executor::Executor;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::nodes::EngineState;
@@ -23,8 +25,10 @@ use std::time::Duration;
 /// How long tasks may take to move to other nodes.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the remaining tasks may take to stop. `TimeoutStopSec` in `deploy/peer.service` must
-/// exceed the sum of both timeouts.
+/// exceed the sum of the three timeouts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(240);
+/// How long the standbys may take to receive the last writes.
+const REPLICATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the engine may be unreachable before the remaining tasks are given up. An engine that
 /// stops many containers can miss a ping.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,6 +46,8 @@ const MAX_NAMES: usize = 5;
 enum Step {
     Move,
     Stop,
+    /// The tasks have stopped at this time.
+    Replicate(MonoTime),
 }
 
 /// The progress of a machine's shutdown.
@@ -98,8 +104,52 @@ impl MachineShutdown {
                 self.advance_moves(cluster, executor, outbox, now);
                 false
             }
-            Step::Stop => self.advance_stops(cluster, executor, outbox, now.mono),
+            Step::Stop => {
+                if !self.advance_stops(cluster, executor, outbox, now.mono) {
+                    return false;
+                }
+
+                self.step = Step::Replicate(now.mono);
+                self.step_deadline = now.mono + REPLICATE_TIMEOUT;
+                self.advance_standbys(now.mono, cluster, outbox, now.mono)
+            }
+            Step::Replicate(stopped_at) => {
+                self.advance_standbys(stopped_at, cluster, outbox, now.mono)
+            }
         }
+    }
+
+    /// Returns true once each reachable standby has a snapshot from after `stopped_at`, or is given
+    /// up.
+    fn advance_standbys(
+        &self,
+        stopped_at: MonoTime,
+        cluster: &ClusterState,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) -> bool {
+        let mut sets = sets::all(&cluster.store).into_values();
+        let lagging = sets.find(|set| {
+            let mut standbys = set.usable_standbys(cluster, now).into_iter();
+            let assigned = standbys.find(|standby| Some(standby.node) == set.replication.standby);
+            let lacks_writes = assigned.is_some_and(|standby| {
+                cluster.members.is_reachable(standby.node) && standby.lag >= now.since(stopped_at)
+            });
+            set.node == cluster.me() && lacks_writes
+        });
+
+        let Some(set) = lagging else {
+            return true;
+        };
+        let Some(reason) = self.reason_to_give_up(now) else {
+            return false;
+        };
+
+        let volume = set.name();
+        outbox.warn(format!(
+            "the standby of volume {volume} lacks the last writes: {reason}"
+        ));
+        true
     }
 
     /// Starts the second step, unless a task is still expected to move.

@@ -34,7 +34,8 @@ use super::{Change, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::nodes::{EngineState, Liveness};
 use peer_model::probes;
-use peer_model::spec::VolumeClaim;
+use peer_model::problem::ConditionKind;
+use peer_model::spec::{ServiceSpec, VolumeClaim};
 use peer_model::tasks::Task;
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -178,6 +179,29 @@ impl ServiceReconciler<'_> {
         );
         self.add_nested_directories(&mut claims);
         claims
+    }
+
+    /// Describes the failed conversion that has left a volume of `task` in other storage than `spec`
+    /// requests, if there is one.
+    pub(super) fn failed_conversion(&self, task: &Task, spec: &ServiceSpec) -> Option<String> {
+        let node = self.nodes.get(&task.node?)?;
+
+        for problem in &node.description.problems {
+            if problem.kind != ConditionKind::StandbyConversionFailed {
+                continue;
+            }
+            let name = &problem.subject.as_ref()?.name;
+
+            let has_standby = self.binding(name)?.replication.is_some();
+            let claims = self.claims(task);
+            let is_written = claims
+                .iter()
+                .any(|claim| claim.binds() && claim.name == *name);
+            if is_written && has_standby != spec.standby().is_some() {
+                return Some(format!("volume {name}: {}", problem.cause));
+            }
+        }
+        None
     }
 
     /// Returns true if the task's volumes decide where it runs.

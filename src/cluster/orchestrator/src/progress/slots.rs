@@ -115,6 +115,11 @@ impl ServiceReconciler<'_> {
             return SlotVerdict::Completed;
         }
 
+        // The task serves the old data, so the change has not happened.
+        if let Some(error) = self.failed_conversion(&newest, spec) {
+            return SlotVerdict::Failed(shorten_error(&error));
+        }
+
         // A port to which a route forwards can decide the verdict while it is closed.
         if let Some(verdict) = self.route_target_verdict(&newest, soft_state) {
             return verdict;

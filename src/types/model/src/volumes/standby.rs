@@ -128,7 +128,9 @@ impl StandbySupport {
     pub fn obstacle(&self) -> Option<&str> {
         match self {
             Self::Available => None,
-            Self::Unknown => Some("it has not reported support for btrfs: run `peer doctor` there"),
+            Self::Unknown => {
+                Some("it has not checked for btrfs yet: start its agent and its engine")
+            }
             Self::Unavailable(reason) => Some(reason),
         }
     }

@@ -144,10 +144,9 @@ impl Runner {
 
     /// Looks at all awaited services, and counts the time since the last round.
     fn observe_all(&mut self, writer: &Writer<'_>, round: Round<'_>) {
-        // Time in a hook does not count, because a hook has its own timeout. Every change triggers
-        // a round, so the previous round's observations were true until now.
+        // Every change triggers a round, so the previous round's observations were true until now.
         let mut observed = self.watches.iter().filter_map(|it| it.latest.as_ref());
-        if !observed.any(Observation::is_in_hook) {
+        if !observed.any(Observation::suspends_timeout) {
             self.waited += round.now.mono.since(self.last_round);
         }
         self.last_round = round.now.mono;

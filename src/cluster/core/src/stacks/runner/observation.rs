@@ -9,6 +9,7 @@ use crate::ports::conditions::is_applying_restriction;
 use crate::routing::Restrictions;
 use crate::stacks::Deployed;
 use crate::stacks::writer::split_suffix;
+use crate::volumes::standby::conversion;
 use peer_model::ids::TaskId;
 use peer_model::jobs::{PreStartState, RunOutcome};
 use peer_model::record::RevisionId;
@@ -27,6 +28,8 @@ pub struct Observation {
     /// True if all tasks have exited successfully.
     pub is_complete: bool,
     pub workload: Workload,
+    /// True if a task waits until its volume is converted.
+    awaits_conversion: bool,
     /// The task whose failure has stopped the rollout.
     culprit: Option<TaskId>,
 }
@@ -82,6 +85,7 @@ impl Observer<'_> {
             has_started: false,
             is_complete: false,
             workload: Workload::Tasks,
+            awaits_conversion: false,
             culprit: None,
         };
 
@@ -97,6 +101,7 @@ impl Observer<'_> {
         }
 
         observation.standing = Standing::InProgress;
+        observation.awaits_conversion = conversion::is_awaited_by(service.id, cluster);
         if !is_restored {
             observation.hook = self.hook_of(service);
         }
@@ -202,6 +207,12 @@ fn essence(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
 }
 
 impl Observation {
+    /// Returns true if the service waits for work whose time does not count towards the release's
+    /// timeout. A hook has its own, and a conversion takes as long as its data needs.
+    pub fn suspends_timeout(&self) -> bool {
+        self.is_in_hook() || self.awaits_conversion
+    }
+
     /// Returns true if the release need not wait for the service any longer, and it has not failed.
     pub fn is_done(&self) -> bool {
         matches!(

@@ -5,13 +5,17 @@
 //! has converted the data.
 
 use super::groups::{RequestedStorage, Writers};
-use crate::cluster::SpecCache;
+use crate::cluster::{ClusterState, SpecCache};
+use peer_model::ids::ServiceId;
 use peer_model::problem::NodeProblem;
 use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{Task, TaskStatus};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The start of the message of a task that waits. The volume's name follows.
+const WAIT_MESSAGE: &str = "waiting for the conversion of volume";
 
 /// What the conversions of its volumes mean for a task.
 pub enum ConversionGate {
@@ -71,13 +75,18 @@ impl FailedConversions {
         store: &Store,
         specs: &SpecCache,
     ) -> ConversionGate {
-        // The restart of a task must not wait, and neither must a hook or a one-off command.
+        // The restart of a task must not wait.
         let has_run = store.status_of(task).is_some_and(TaskStatus::has_run);
-        if has_run || !task.desired.is_live() || task.run.is_some() {
+        if has_run || !task.desired.is_live() {
             return ConversionGate::Open;
         }
 
-        let wants_standby = spec.standby().is_some();
+        // A hook or a one-off command waits like the service for which it runs. The conversion would
+        // otherwise have to stop it.
+        let owner = store.service(task.service).and_then(|job| job.owner);
+        let owner_spec = owner.and_then(|owner| specs.current(owner, store));
+        let wants_standby = owner_spec.map_or(spec, AsRef::as_ref).standby().is_some();
+
         for claim in specs.claims(task, store) {
             let name = &claim.name;
             let binding = store.volume(name);
@@ -86,7 +95,7 @@ impl FailedConversions {
                 continue;
             }
 
-            let wait = ConversionGate::Wait(format!("waiting for the conversion of volume {name}"));
+            let wait = ConversionGate::Wait(format!("{WAIT_MESSAGE} {name}"));
             let Some(binding) = binding else {
                 return wait;
             };
@@ -116,6 +125,17 @@ impl FailedConversions {
         }
         ConversionGate::Open
     }
+}
+
+/// Returns true if a task of `service` waits for a conversion on a node that responds.
+pub fn is_awaited_by(service: ServiceId, cluster: &ClusterState) -> bool {
+    let store = &cluster.store;
+    store
+        .tasks_of(service)
+        .filter(|task| task.desired.is_live())
+        .filter_map(|task| store.status_of(task))
+        .filter(|status| cluster.members.is_reachable(status.node))
+        .any(|status| status.message.starts_with(WAIT_MESSAGE))
 }
 
 /// Returns true if the task that `task` replaces still runs.
