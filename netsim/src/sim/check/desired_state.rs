@@ -550,8 +550,8 @@ fn wrong_backends(
 }
 
 /// Returns whether the service has no reservations, constraints or host ports, and its networks
-/// have free addresses, so that any active node can run it. The nodes of its volumes must be
-/// active.
+/// have free addresses, so that any active node can run it. Its volumes must be on one active
+/// node for each task.
 pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
     let resources = &spec.task.resources;
     if resources.reserve_nano_cpus != 0 || resources.reserve_memory != 0 {
@@ -563,6 +563,9 @@ pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
     if crate::sim::spec::has_volume(spec) && !are_volume_nodes_active(core) {
         return false;
     }
+    if nodes_of_volumes(core, spec).len() > 1 {
+        return false;
+    }
     if spec.standby().is_some() && !can_have_primary(core, spec) {
         return false;
     }
@@ -572,11 +575,16 @@ pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
 
 /// Returns whether the nodes of the service's volumes can have a primary, as can an active node.
 fn can_have_primary(core: &Core, spec: &ServiceSpec) -> bool {
+    let mut nodes = nodes_of_volumes(core, spec).into_iter();
+    nodes.all(|node| can_have_copy(core, node)) && !suitable_nodes(core).is_empty()
+}
+
+/// Returns the nodes to which the named volumes of a spec are bound.
+fn nodes_of_volumes(core: &Core, spec: &ServiceSpec) -> BTreeSet<NodeId> {
     let store = core.inspect().store();
     let mounts = spec.task.container.mounts.iter();
-    let mut bindings = mounts.filter_map(|mount| store.volume(mount.source.as_ref()?));
-
-    bindings.all(|binding| can_have_copy(core, binding.node)) && !suitable_nodes(core).is_empty()
+    let bindings = mounts.filter_map(|mount| store.volume(mount.source.as_ref()?));
+    bindings.map(|binding| binding.node).collect()
 }
 
 /// Returns whether every volume in the cluster is bound to a node that is alive and active.

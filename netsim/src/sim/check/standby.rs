@@ -399,7 +399,14 @@ fn forced_replacement(nodes: &Nodes, core: &Core, old: &VolumeBinding) -> Replac
         .flat_map(|container| &container.mounts)
         .any(|mount| mount.source.as_ref() == Some(&old.name));
 
-    if has_unfenced_task {
+    // The leader may already have ended the task in its records.
+    let has_unfenced_container = nodes.index_of(old.node).is_some_and(|n| {
+        running_containers(&nodes[n]).any(|container| {
+            !needs_permit(container) && container.plan.written_volumes().contains(&old.name)
+        })
+    });
+
+    if has_unfenced_task || has_unfenced_container {
         Replacement::FailoverOfRunningMachine
     } else {
         Replacement::Failover

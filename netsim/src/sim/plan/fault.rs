@@ -26,7 +26,7 @@ pub enum Fault {
         /// Whether the whole machine loses power, which also kills its containers.
         power_loss: bool,
     },
-    /// Starts a fault on the node that has a copy of a standby volume at that time, if there is one.
+    /// Starts a fault on the node that has a copy of a standby volume at that time, if any.
     VolumeCopy {
         /// The volume's name.
         volume: String,

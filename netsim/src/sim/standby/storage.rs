@@ -1,7 +1,7 @@
 //! The data of the standby volumes on one machine. All of it is durable.
 //!
-//! The *ledger* records where each volume's data is on this machine. A conversion switches it before
-//! the binding changes, so it takes precedence over the binding until the volume is bound again.
+//! The *ledger* records where each volume's data is on this machine. A conversion switches it
+//! before the binding changes, so it takes precedence until the volume is bound again.
 
 use crate::sim::engine::Container;
 use crate::sim::exemptions::Exemption;
