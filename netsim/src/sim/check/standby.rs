@@ -74,7 +74,8 @@ enum Loss {
     Everything,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How a primary was replaced, from the strongest guarantee to the weakest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Replacement {
     Handover,
     Failover,
@@ -165,7 +166,12 @@ impl StandbyChecker {
                 (Replacement::Handover, Loss::None)
             }
         };
-        self.former_primaries.insert(former.primary, replacement);
+
+        // A task may write to only one of the volumes that share the primary.
+        let known = self.former_primaries.entry(former.primary);
+        let known = known.or_insert(replacement);
+        *known = replacement.max(*known);
+
         history.accepted_loss = history.accepted_loss.max(loss);
         history.check_promotion(ctx, nodes, new, replication);
     }
