@@ -50,8 +50,12 @@ impl Database {
         match result {
             Ok(value) => value,
             Err(error) => {
-                let state = self.cluster.describe(self.running_node());
-                panic!("{error:#}\n{state}\n{}", self.cluster.log_tails());
+                let node = self.running_node();
+                let args = ["service", "logs", "--tail", "20", SERVICE];
+                let output = output_text(&self.cluster.try_peer(node, &args));
+
+                let state = self.cluster.describe(node);
+                panic!("{error:#}\n{state}\n{output}\n{}", self.cluster.log_tails());
             }
         }
     }
@@ -274,6 +278,34 @@ fn manual_failover_of_lost_primary_needs_force() {
     cluster.lab.power_on(pair.primary).unwrap();
     db.check_kept_copy(pair.primary);
     db.check();
+    db.tear_down();
+}
+
+#[test]
+fn volume_rm_deletes_the_primary_the_standby_and_a_kept_copy() {
+    let (db, pair) = Database::with_standby(3, Program::Files, "auto");
+    let cluster = &db.cluster;
+
+    cluster.lab.power_off(pair.primary).unwrap();
+    db.wait_for_commit_on(pair.standby);
+    db.wait_for_standby();
+    cluster.lab.power_on(pair.primary).unwrap();
+    db.wait_for_condition(pair.primary, "standby-copy-kept");
+    cluster.wait_ready(1, 3);
+
+    // Both volumes are in each copy.
+    cluster.run(1, "peer service rm db");
+    db.wait_until("the task has stopped", || {
+        cluster.containers(pair.standby, SERVICE).is_empty()
+    });
+    cluster.run(1, "peer volume rm --yes data more");
+
+    db.wait_until("no node has a copy", || {
+        (1..=3).all(|node| db.image_count(node) == 0 && db.standby_volumes(node).is_empty())
+    });
+    db.wait_until("the condition has ended", || {
+        !db.has_condition(1, "standby-copy-kept")
+    });
     db.tear_down();
 }
 

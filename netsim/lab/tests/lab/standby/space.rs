@@ -92,7 +92,7 @@ fn full_primary_is_reported_and_stays_writable() {
     let pair = db.wait_for_standby();
 
     // The image cannot grow, so the task fills it.
-    db.fill_disk(pair.primary, 0);
+    db.fill_disk(pair.primary, 2);
     let mut chunks = 0..DISK_MIB / CHUNK_MIB;
     assert!(chunks.any(|number| !db.write_chunk(pair.primary, number)));
     db.wait_for_condition(pair.primary, "standby-full");
