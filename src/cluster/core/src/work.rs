@@ -20,6 +20,8 @@ const MAX_ALERTS_PAUSE: Duration = Duration::from_secs(5);
 const ALERTS_PAUSE_FACTOR: u32 = 100;
 /// The pause between two queries for standbys, as a multiple of the time of one. It reads all specs.
 const STANDBYS_PAUSE_FACTOR: u32 = 20;
+/// The bound of that pause. The time of a query includes its wait for a busy agent.
+const MAX_STANDBYS_PAUSE: Duration = Duration::from_secs(1);
 
 /// A kind of work to which a task of the agent can subscribe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +76,7 @@ impl WorkKind {
                 (query_time * ALERTS_PAUSE_FACTOR).clamp(MIN_ALERTS_PAUSE, MAX_ALERTS_PAUSE)
             }
             Self::SpareImages => SPARE_IMAGES_PAUSE,
-            Self::Standbys => query_time * STANDBYS_PAUSE_FACTOR,
+            Self::Standbys => (query_time * STANDBYS_PAUSE_FACTOR).min(MAX_STANDBYS_PAUSE),
         }
     }
 

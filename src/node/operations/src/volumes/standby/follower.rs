@@ -16,10 +16,10 @@ use peer_engine::volumes::{CopyRole, IncomingSnapshot, ReceivedSnapshot, Snapsho
 use peer_io_util::clock::Clock;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
-use peer_model::time::MonoTime;
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::volumes::is_valid_volume_name;
 use peer_model::volumes::standby::{CopyId, SnapshotReport, StandbyFault, StandbyReport};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -115,11 +115,37 @@ pub struct Progress {
 
 #[derive(Default)]
 struct StandbyProgress {
-    /// The latest snapshot, with the time at which its age was valid.
-    snapshot: Option<(SnapshotReport, MonoTime)>,
+    snapshot: Option<LatestSnapshot>,
     /// The failure of the latest round, while the standby has a follower.
     fault: Option<StandbyFault>,
     rejected_streams: u32,
+}
+
+struct LatestSnapshot {
+    volumes: BTreeSet<String>,
+    requested: RequestTime,
+}
+
+/// When this node requested a snapshot.
+enum RequestTime {
+    ThisRun(MonoTime),
+    /// Only the wall clock spans a reboot. It may still be corrected, so it is read each time.
+    EarlierRun(WallTime),
+}
+
+impl LatestSnapshot {
+    fn report(&self, now: Now) -> SnapshotReport {
+        let age = match self.requested {
+            RequestTime::ThisRun(at) => now.mono.since(at),
+            // A time in the future counts by its distance too, so that it hides no lag.
+            RequestTime::EarlierRun(at) => Duration::from_millis(now.wall.0.abs_diff(at.0)),
+        };
+
+        SnapshotReport {
+            volumes: self.volumes.clone(),
+            age,
+        }
+    }
 }
 
 impl Default for Progress {
@@ -236,12 +262,12 @@ impl VolumeService {
         };
         incoming.commit(&snapshot).await?;
 
-        let report = SnapshotReport {
+        let latest = LatestSnapshot {
             volumes: snapshot.volumes.into_keys().collect(),
-            age: Duration::ZERO,
+            requested: RequestTime::ThisRun(requested.mono),
         };
         progress.update(source.primary, |standby| {
-            standby.snapshot = Some((report, requested.mono));
+            standby.snapshot = Some(latest);
             standby.rejected_streams = 0;
         });
         Ok(standby)
@@ -314,21 +340,18 @@ impl VolumeService {
             }
         }
 
-        let now = self.standby_progress.clock.now().mono;
+        let now = self.standby_progress.clock.now();
         let mut standbys = self.standby_progress.standbys.lock();
         standbys.retain(|source, state| copies.contains_key(source) || state.fault.is_some());
 
         let mut reports = Vec::new();
         for (source, state) in standbys.iter() {
             let copy = copies.get(source).copied();
-            let snapshot = state.snapshot.clone().filter(|_| copy.is_some());
+            let snapshot = state.snapshot.as_ref().filter(|_| copy.is_some());
             reports.push(StandbyReport {
                 copy: copy.unwrap_or(NO_COPY),
                 source: *source,
-                snapshot: snapshot.map(|(report, at)| SnapshotReport {
-                    age: report.age + now.since(at),
-                    ..report
-                }),
+                snapshot: snapshot.map(|snapshot| snapshot.report(now)),
                 fault: state.fault.clone(),
             });
         }
@@ -345,14 +368,12 @@ impl VolumeService {
             return;
         };
 
-        // A time in the future counts by its distance too, so that a wrong clock hides no lag.
-        let now = progress.clock.now();
-        let report = SnapshotReport {
+        let latest = LatestSnapshot {
             volumes: latest.volumes.into_keys().collect(),
-            age: Duration::from_millis(now.wall.0.abs_diff(latest.requested.0)),
+            requested: RequestTime::EarlierRun(latest.requested),
         };
         progress.update(source, |standby| {
-            standby.snapshot.get_or_insert((report, now.mono));
+            standby.snapshot.get_or_insert(latest);
         });
     }
 }
