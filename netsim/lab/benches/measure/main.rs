@@ -15,6 +15,7 @@ mod network;
 mod ports;
 mod routes;
 mod scale;
+mod standby;
 mod swarm;
 mod target;
 mod usage;
@@ -57,6 +58,9 @@ enum Benchmark {
     Move(volumes::Options),
     /// Compare the backup of a volume with restic on its files (needs restic and rclone)
     Backup(volumes::Options),
+    /// Compare PostgreSQL on a standby volume with a plain one, and measure its failovers (needs
+    /// btrfs-progs)
+    Standby(standby::Options),
     /// Compare the deploy of a small change with one export of its image
     Deploy(Rounds),
     /// Compare a deploy on three nodes with Compose on one engine (needs docker-compose)
@@ -88,6 +92,7 @@ fn main() -> Result<()> {
         Benchmark::Dns(rounds) => network::run_dns(&target, rounds),
         Benchmark::Move(options) => volumes::run_move(&target, &options),
         Benchmark::Backup(options) => volumes::run_backup(&target, &options),
+        Benchmark::Standby(options) => standby::run(&target, &options),
         Benchmark::Deploy(rounds) => deploy::run(&target, rounds),
         Benchmark::Compose(rounds) => compose::run(&target, rounds),
         Benchmark::Scale(options) => scale::run(&target, &options),

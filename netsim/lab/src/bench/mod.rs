@@ -11,6 +11,18 @@ use std::fs;
 
 /// Returns the user and system CPU seconds of a process, including threads that have exited.
 pub fn cpu_s(pid: u32) -> Result<f64> {
+    // `utime` and `stime`.
+    sum_of_times_s(pid, 14)
+}
+
+/// Returns the user and system CPU seconds of the children that a process has waited for.
+pub fn children_cpu_s(pid: u32) -> Result<f64> {
+    // `cutime` and `cstime`.
+    sum_of_times_s(pid, 16)
+}
+
+/// Adds two adjacent times of `/proc/PID/stat`. The first has this number in proc(5).
+fn sum_of_times_s(pid: u32, field_number: usize) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
 
     // Skip the command name, which may contain any character.
@@ -21,9 +33,10 @@ pub fn cpu_s(pid: u32) -> Result<f64> {
         .split_whitespace()
         .collect();
 
-    // `utime` and `stime` are fields 14 and 15 in proc(5), and `fields` starts with field 3.
+    // `fields` starts with field 3.
+    let index = field_number - 3;
     let ticks: u64 = fields
-        .get(11..13)
+        .get(index..index + 2)
         .context("/proc/PID/stat has too few fields")?
         .iter()
         .filter_map(|field| field.parse::<u64>().ok())
