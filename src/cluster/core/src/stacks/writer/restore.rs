@@ -7,6 +7,7 @@ use crate::io::RequestError;
 use crate::services::commands::ServiceValidator;
 use peer_api_types::{ChangeAction, ServiceSpec};
 use peer_model::jobs::PreStartState;
+use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::spec::parse_without_files;
@@ -127,6 +128,23 @@ impl Writer<'_> {
             revision: self.record_of(name)?.current,
             from: old.current,
         })
+    }
+
+    /// Returns the revision to which an undo returns the service `name`, which a rollback has just
+    /// moved away from the revision `from`. Returns `None` if the service had never run.
+    ///
+    /// An undo runs no hook either. If the hook of `from` has not succeeded, the target is therefore
+    /// the revision that the service was running instead.
+    pub(super) fn undo_target(&self, name: &str, from: RevisionId) -> Option<RevisionId> {
+        let service = self.own_service(name)?.service;
+
+        let blocked = self.cluster().store.blocked_revisions(service);
+        if blocked.iter().any(|entry| entry.revision == from) {
+            probes::hit("a stack's rollback replaced a revision whose hook had not succeeded");
+            return service.previous;
+        }
+
+        Some(from)
     }
 
     /// Returns a revision of `service` that has `spec`, and whose hook, if any, has succeeded.

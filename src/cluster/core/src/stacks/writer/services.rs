@@ -286,7 +286,7 @@ impl Writer<'_> {
         let harm = match restoration {
             Restoration::Needless(revision) => return StepState::Unchanged(revision),
             Restoration::Done { revision, from } => {
-                let before = Some(from);
+                let before = self.undo_target(name, from);
                 return StepState::Updated { revision, before };
             }
             Restoration::Harmful(harm) => harm,
