@@ -31,6 +31,7 @@ use super::runs::GrantState;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
+use peer_model::probes;
 use peer_model::services::JobSlot;
 use peer_model::spec::{Mode, ONE_OFF_SLOT, ServiceSpec};
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
@@ -42,7 +43,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct JobSlotState {
     /// A task of the slot has exited successfully.
     completed: bool,
-    /// The slot's task has exhausted its restarts, or was lost in its last attempt.
+    /// The slot's task has exhausted its restarts, or was lost and gets no further attempt.
     failed: bool,
     /// Tasks that are running or about to run, most advanced phase first.
     active: Vec<TaskId>,
@@ -215,6 +216,15 @@ impl ServiceReconciler<'_> {
         self.is_on_lost_node(task, soft_state) && self.must_not_run_again(task)
     }
 
+    /// Returns whether the task has a grant in a global run, and its node is lost. No other node can
+    /// retry it, and waiting would keep the later runs from all nodes. It therefore counts as failed
+    /// until its node returns, whatever its restart policy is.
+    fn is_lost_in_global_run(&self, id: TaskId, soft_state: &SoftState) -> bool {
+        let task = &self.tasks[id];
+        let is_global = matches!(task.slot, Slot::Node(_));
+        is_global && self.is_granted(task) && self.is_on_lost_node(task, soft_state)
+    }
+
     /// Shuts down active tasks in completed slots, and duplicates that different leaders created
     /// for one slot.
     fn stop_surplus_tasks(&mut self, soft_state: &SoftState) {
@@ -240,6 +250,9 @@ impl ServiceReconciler<'_> {
                 let may_still_run = self.may_run_until(&self.tasks[id], soft_state).is_some();
                 state.stopping |= !has_stopped || may_still_run;
             } else if self.will_not_restart(id) || self.is_permanently_lost(id, soft_state) {
+                state.failed = true;
+            } else if self.is_lost_in_global_run(id, soft_state) {
+                probes::hit("a global run did not wait for the retries of a lost task");
                 state.failed = true;
             } else {
                 state.active.push(id);
