@@ -33,6 +33,7 @@ use pages::Page;
 pub(super) use pages::estimated_size;
 pub use pages::records_per_message;
 use peer_model::ids::NodeId;
+use peer_model::probes;
 use peer_model::record::LogId;
 use peer_model::time::{MonoTime, WallTime};
 use peer_model::wire::message::{Message, Scope, VersionVector};
@@ -193,9 +194,18 @@ impl Store {
         // only the records after the last one that this node had, and not the whole log again.
         for &log in listed.keys() {
             let highest_ever = self.versions.highest_ever(log);
-            if self.versions.get(log) < highest_ever {
-                versions.insert(log, highest_ever);
+            if self.versions.get(log) >= highest_ever {
+                continue;
             }
+
+            // A worker must store the tombstones again that a full node still has. This may be its
+            // only request, because full nodes start no routine rounds with workers.
+            if self.is_worker() {
+                probes::hit("a worker requested a log again that it had emptied");
+                continue;
+            }
+
+            versions.insert(log, highest_ever);
         }
 
         let request = Message::DeltaRequest {

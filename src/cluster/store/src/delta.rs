@@ -310,7 +310,7 @@ impl Store {
 
     /// Returns true if this node is a worker. Other nodes do not trust a worker's report that it
     /// has collected a tombstone. It therefore stores the tombstone again while they still have it.
-    fn is_worker(&self) -> bool {
+    pub(super) fn is_worker(&self) -> bool {
         let admission = self.admission(self.me);
         admission.is_some_and(|admission| admission.role == Role::Worker)
     }
