@@ -216,8 +216,8 @@ impl ServiceReconciler<'_> {
         self.is_on_lost_node(task, soft_state) && self.must_not_run_again(task)
     }
 
-    /// Returns whether the task has a grant in a global run, and its node is lost. No other node can
-    /// retry it, and waiting would keep the later runs from all nodes. It therefore counts as failed
+    /// Returns whether the task has a grant in a global run, and its node is lost. No other node
+    /// can retry it, and waiting would block the later runs on all nodes. It thus counts as failed
     /// until its node returns, whatever its restart policy is.
     fn is_lost_in_global_run(&self, id: TaskId, soft_state: &SoftState) -> bool {
         let task = &self.tasks[id];

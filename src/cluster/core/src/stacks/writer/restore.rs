@@ -133,7 +133,7 @@ impl Writer<'_> {
     /// Returns the revision to which an undo returns the service `name`, which a rollback has just
     /// moved away from the revision `from`. Returns `None` if the service had never run.
     ///
-    /// An undo runs no hook either. If the hook of `from` has not succeeded, the target is therefore
+    /// An undo runs no hook either. If the hook of `from` has not succeeded, the target is
     /// the revision that the service was running instead.
     pub(super) fn undo_target(&self, name: &str, from: RevisionId) -> Option<RevisionId> {
         let service = self.own_service(name)?.service;
