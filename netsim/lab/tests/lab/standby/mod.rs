@@ -213,6 +213,18 @@ fn core_data_survives_conversions_and_failovers() {
     assert_eq!(db.starts(origin), 2);
     assert_eq!(db.exec(origin, DESCRIBE_FILES), files);
 
+    // Under the volume's own name, other containers can read the data, but not change it.
+    let view = format!(
+        "docker run --rm --network none -v {VOLUME}:/data {} \
+         sh -c 'wc -l </data/starts; ! touch /data/new'",
+        busybox_image()
+    );
+    db.wait_until("the view exists", || {
+        let inspect = "docker volume inspect -f '{{.Options.o}}' data";
+        output_text(&cluster.try_run(origin, inspect)).contains("bind,ro")
+    });
+    assert_eq!(cluster.run(origin, &view).trim(), "2");
+
     // A planned failover loses nothing, and leaves only the two copies that are in use.
     cluster.run(1, "peer volume failover data");
     db.wait_for_commit_on(first.standby);
@@ -305,6 +317,27 @@ fn volume_rm_deletes_the_primary_the_standby_and_a_kept_copy() {
     });
     db.wait_until("the condition has ended", || {
         !db.has_condition(1, "standby-copy-kept")
+    });
+    db.tear_down();
+}
+
+#[test]
+fn copies_are_found_again_after_the_ledgers_are_lost() {
+    let (db, pair) = Database::with_standby(2, Program::Files, "manual");
+    let cluster = &db.cluster;
+
+    for node in [pair.primary, pair.standby] {
+        let ledger = cluster.lab.agent_data_dir(node).join("volumes.json");
+        std::fs::remove_file(ledger).unwrap();
+        cluster.restart_agent(node);
+    }
+
+    db.wait_for_standby();
+    cluster.run(1, "peer volume failover data");
+    db.wait_for_commit_on(pair.standby);
+    db.check_nothing_lost();
+    db.wait_until("only the two copies in use remain", || {
+        db.image_count(1) + db.image_count(2) == 2
     });
     db.tear_down();
 }

@@ -62,7 +62,7 @@ impl DockerEngine {
     }
 
     /// Returns the name under which the engine has a volume.
-    pub(super) fn engine_name(&self, volume: &str) -> String {
+    pub(crate) fn engine_name(&self, volume: &str) -> String {
         let adopted = lock(&self.inner.adopted_volumes);
         adopted
             .get(volume)

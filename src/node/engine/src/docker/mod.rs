@@ -55,7 +55,7 @@ pub use api_socket::TaskConnection;
 pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};
 pub(crate) use image_ledger::replace_file;
-pub(crate) use volumes::bind_settings;
+pub(crate) use volumes::{BindAccess, bind_settings};
 
 use super::connect::Sandbox;
 use super::readiness::{ProbeTarget, probe};

@@ -19,7 +19,7 @@ mod helpers;
 mod standby;
 mod transfer;
 
-pub(crate) use standby::bind_settings;
+pub(crate) use standby::{BindAccess, bind_settings};
 
 use super::cleanup::measure_file_system;
 use super::directories::{identify_directory, writes_to_directory};

@@ -31,10 +31,10 @@ pub(crate) use archive::{ArchiveScanner, BLOCK_BYTES, Entry, Item};
 pub(crate) use ledger::{FoundVolume, Identity};
 pub use pre_copy::{PreCopy, PreCopyRole};
 pub use settings::VolumeSettings;
-pub(crate) use standby::EngineNamespace;
+pub(crate) use standby::{COPIES_DIRECTORY, EngineNamespace};
 pub use standby::{
     ConversionTarget, CopyRole, FreeSpace, HeldSnapshot, IncomingSnapshot, LocalCopy,
-    OutgoingSnapshot, ReceivedSnapshot, SnapshotHeader, SnapshotId, VolumeUse,
+    OutgoingSnapshot, OwnName, ReceivedSnapshot, SnapshotHeader, SnapshotId, VolumeUse,
 };
 pub use survey::Survey;
 

@@ -202,7 +202,7 @@ pub enum VolumeError {
     NoStandby(String),
     #[error(
         "{host} cannot send the last writes of volume {volume}, and the copy on {standby} is {age} \
-         old; to continue without the later writes, make sure that its task on {host} cannot run, \
+         old, including the time since that failure; to continue without the later writes, make sure that its task on {host} cannot run, \
          for example by switching that machine off, and add --force"
     )]
     FailoverNeedsForce {
@@ -216,6 +216,11 @@ pub enum VolumeError {
          standby: peer volume failover {volume}"
     )]
     PrimaryDown { volume: String, host: String },
+    #[error(
+        "volume {volume} is already on {host}; to select its standby, omit the node: peer volume \
+         failover {volume}"
+    )]
+    AlreadyPrimary { volume: String, host: String },
     #[error("{host} cannot send volume {volume}, and {problem}")]
     NoUsableStandby {
         volume: String,
@@ -363,6 +368,7 @@ impl From<VolumeError> for OperationError {
             | DestinationHasData { .. }
             | NoCopy { .. }
             | NoStandby(_)
+            | AlreadyPrimary { .. }
             | FailoverNeedsForce { .. }
             | NoUsableStandby { .. }
             | NoStandbySupport { .. }

@@ -4,7 +4,7 @@ use super::{MOUNT_DIR, reader_name};
 use crate::docker::directories::mount_existing;
 use crate::docker::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
 use crate::refused;
-use crate::volumes::{ArchiveStream, EngineNamespace, VolumeSettings};
+use crate::volumes::{ArchiveStream, COPIES_DIRECTORY, EngineNamespace, VolumeSettings};
 use bollard::models::{Volume, VolumeCreateRequest};
 use peer_model::engine::OpError;
 use peer_model::volumes::standby::CopyId;
@@ -14,11 +14,43 @@ use tokio::net::UnixStream;
 /// The driver option with the directory that a volume binds.
 const DEVICE_OPTION: &str = "device";
 
+/// The driver option with the flags of the mount.
+const FLAGS_OPTION: &str = "o";
+
+/// What containers may do in a directory that a volume binds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BindAccess {
+    ReadWrite,
+    ReadOnly,
+}
+
+impl BindAccess {
+    fn flags(self) -> &'static str {
+        match self {
+            Self::ReadWrite => "bind",
+            Self::ReadOnly => "bind,ro",
+        }
+    }
+
+    /// Returns the access of a volume that binds a directory of a copy, or `None` for any other.
+    pub fn of(settings: &VolumeSettings) -> Option<Self> {
+        let device = settings.options.get(DEVICE_OPTION)?;
+        let flags = settings.options.get(FLAGS_OPTION)?;
+
+        let mut all = [Self::ReadWrite, Self::ReadOnly].into_iter();
+        all.find(|access| access.flags() == flags && device.contains(COPIES_DIRECTORY))
+    }
+}
+
 /// Returns the settings of a volume that binds `directory`. Mounting it fails if that is missing,
 /// and a prune skips it.
-pub(crate) fn bind_settings(directory: &Path) -> VolumeSettings {
+pub(crate) fn bind_settings(directory: &Path, access: BindAccess) -> VolumeSettings {
     let device = directory.to_string_lossy();
-    let options = [("type", "none"), ("o", "bind"), (DEVICE_OPTION, &device)];
+    let options = [
+        ("type", "none"),
+        (FLAGS_OPTION, access.flags()),
+        (DEVICE_OPTION, &device),
+    ];
 
     VolumeSettings {
         options: options
@@ -58,8 +90,13 @@ impl DockerEngine {
 
     /// Creates the volume with the engine's name `name`, which binds `directory`. Returns false if
     /// that volume exists, and binds nothing or something else.
-    pub(crate) async fn bind_volume(&self, name: &str, directory: &Path) -> Result<bool, OpError> {
-        let settings = bind_settings(directory);
+    pub(crate) async fn bind_volume(
+        &self,
+        name: &str,
+        directory: &Path,
+        access: BindAccess,
+    ) -> Result<bool, OpError> {
+        let settings = bind_settings(directory, access);
         let client = self.client(CALL_TIMEOUT)?;
 
         let volume = match client.inspect_volume(name).await {

@@ -7,7 +7,7 @@
 use super::file_system::{Growth, LIVE, no_space};
 use super::records::{CopyRole, LocalCopy, VolumeUse, plain_alias};
 use super::{FreeSpace, random_number};
-use crate::docker::bind_settings;
+use crate::docker::{BindAccess, bind_settings};
 use crate::refused;
 use crate::volumes::{PreCopyRole, VolumeSettings, Volumes};
 use futures_util::future::try_join_all;
@@ -81,7 +81,10 @@ impl Volumes {
                 Some(id) => {
                     let file_system = self.file_system(id).await?;
                     let directory = file_system.engine_path(&format!("{LIVE}/{name}"));
-                    (id.engine_name(name), bind_settings(&directory))
+                    (
+                        id.engine_name(name),
+                        bind_settings(&directory, BindAccess::ReadWrite),
+                    )
                 }
                 None => (plain_alias(name), VolumeSettings::default()),
             };
@@ -166,6 +169,7 @@ impl Volumes {
     /// Checks that plain volumes can be created for `names`, with `bytes` in all.
     async fn check_plain_targets(&self, names: &[String], bytes: u64) -> Result<(), OpError> {
         for name in names {
+            self.remove_view(name).await?;
             if self.find(&plain_alias(name)).await?.is_some() {
                 return Err(refused(format!(
                     "the node also has an outdated plain volume {name}: remove it there with \
@@ -307,6 +311,7 @@ impl Volumes {
                 Some(VolumeUse::Converted) => {
                     self.remove_plain(&alias).await?;
                     self.set_use(id, name, VolumeUse::InUse).await?;
+                    self.provide_view(id, name).await?;
                 }
                 // A plain volume that no task has used is the target of a conversion back.
                 Some(VolumeUse::InUse) => {

@@ -23,7 +23,7 @@ pub const SNAPSHOTS: &str = "snapshots";
 /// The directory of the snapshots that backups read.
 pub const BACKUPS: &str = "backups";
 /// The directory of all images and their mount points, in the engine's data directory.
-const DIRECTORY: &str = "peer-standby";
+pub const COPIES_DIRECTORY: &str = "peer-standby";
 
 const MIB: u64 = 1024 * 1024;
 /// The bounds of the free space that a growth leaves. It must last until the next measurement.
@@ -66,7 +66,7 @@ impl FileSystem {
     }
 
     fn directory(&self) -> PathBuf {
-        self.namespace.root.join(DIRECTORY)
+        self.namespace.root.join(COPIES_DIRECTORY)
     }
 
     fn image(&self) -> PathBuf {
@@ -338,7 +338,8 @@ impl FileSystem {
     /// Deletes the snapshots that were sent or received, apart from `keep`.
     pub async fn delete_snapshots(&self, keep: Option<SnapshotId>) -> Result<(), OpError> {
         let keep = keep.map(SnapshotId::path);
-        for path in self.list(SNAPSHOTS).await? {
+        for name in self.list(SNAPSHOTS).await? {
+            let path = format!("{SNAPSHOTS}/{name}");
             if Some(&path) != keep.as_ref() {
                 self.delete_subvolume(&path).await?;
             }
@@ -346,17 +347,10 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Returns the paths of the entries of a directory.
-    pub async fn list(&self, directory: &'static str) -> Result<Vec<String>, OpError> {
+    /// Returns the names of the entries of a directory.
+    pub async fn list(&self, directory: &str) -> Result<Vec<String>, OpError> {
         let path = self.agent_path(directory);
-        on_disk("listing the snapshots", move || {
-            let mut paths = Vec::new();
-            for entry in fs::read_dir(path)? {
-                paths.push(format!("{directory}/{}", entry?.file_name().display()));
-            }
-            Ok(paths)
-        })
-        .await
+        on_disk("listing a directory of the copy", move || list(&path)).await
     }
 
     async fn subvolume(&self, arguments: &[&str], paths: &[&str]) -> Result<(), OpError> {
@@ -367,6 +361,28 @@ impl FileSystem {
         run(&format!("btrfs subvolume {}", arguments[0]), &mut btrfs).await?;
         Ok(())
     }
+}
+
+/// Returns the copies whose image is in the engine's data directory.
+pub async fn list_images(namespace: &EngineNamespace) -> Result<Vec<CopyId>, OpError> {
+    let directory = namespace.reach(&namespace.root.join(COPIES_DIRECTORY));
+    let listing = move || match directory.exists() {
+        true => list(&directory),
+        false => Ok(Vec::new()),
+    };
+
+    let names = on_disk("listing the copies", listing).await?;
+    let ids = names.iter().filter_map(|name| name.strip_suffix(".img"));
+    let ids = ids.filter_map(|id| u64::from_str_radix(id, 16).ok());
+    Ok(ids.map(CopyId).collect())
+}
+
+fn list(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        names.push(entry?.file_name().display().to_string());
+    }
+    Ok(names)
 }
 
 /// A measurement of a copy's file system.

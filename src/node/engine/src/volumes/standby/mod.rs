@@ -11,6 +11,8 @@
 //! | `records` | The ledger's entry for each copy |
 //! | `snapshots` | Sends and receives snapshots, and reads one for a backup |
 //! | `convert` | Converts volumes |
+//! | `view` | Shows a primary to other containers, under the volume's own name |
+//! | `recovery` | Finds the copies that the ledger has lost |
 //!
 //! This file promotes and retires copies.
 //!
@@ -25,17 +27,22 @@ mod convert;
 mod file_system;
 mod namespace;
 mod records;
+mod recovery;
 mod snapshots;
+mod view;
 
 pub use convert::ConversionTarget;
+pub(crate) use file_system::COPIES_DIRECTORY;
 pub use file_system::FreeSpace;
 pub(crate) use namespace::EngineNamespace;
 pub use records::{CopyRole, LocalCopy, VolumeUse};
 pub use snapshots::{
     HeldSnapshot, IncomingSnapshot, OutgoingSnapshot, ReceivedSnapshot, SnapshotHeader, SnapshotId,
 };
+pub use view::OwnName;
 
 use super::Volumes;
+use crate::docker::BindAccess;
 use crate::refused;
 use file_system::{FileSystem, Growth, LIVE};
 use peer_model::engine::OpError;
@@ -183,11 +190,13 @@ impl Volumes {
         primary: CopyId,
     ) -> Result<Option<DataLoss>, OpError> {
         let name = &binding.name;
+        self.recover_copy(primary).await?;
+
         let Ok(copy) = self.copy(primary).await else {
             return Ok(Some(DataLoss::Missing));
         };
         if !self.has_image(primary).await? {
-            return Ok(Some(DataLoss::Missing));
+            return Ok(Some(DataLoss::DirectoryDeleted));
         }
 
         if matches!(copy.role, CopyRole::Standby { .. }) {
@@ -231,7 +240,9 @@ impl Volumes {
     ) -> Result<bool, OpError> {
         let directory = file_system.engine_path(&format!("{LIVE}/{name}"));
         let engine_name = file_system.id.engine_name(name);
-        self.docker()?.bind_volume(&engine_name, &directory).await
+        self.docker()?
+            .bind_volume(&engine_name, &directory, BindAccess::ReadWrite)
+            .await
     }
 
     /// Turns a standby into a writable copy, whose volumes get this `state`.
@@ -264,10 +275,20 @@ impl Volumes {
         .await
     }
 
-    /// Changes the state of a volume in a writable copy. The caller must have checked its binding.
-    pub async fn set_use(&self, id: CopyId, name: &str, state: VolumeUse) -> Result<(), OpError> {
+    async fn set_use(&self, id: CopyId, name: &str, state: VolumeUse) -> Result<(), OpError> {
         self.change_ledger(|entries| entries.set_use(id, name, state))
             .await
+    }
+
+    /// Ends the use of a volume in the copy `id`, which has been replaced by another primary.
+    pub async fn retire(&self, id: CopyId, name: &str, state: VolumeUse) -> Result<(), OpError> {
+        // A view that a container still uses must not keep the copy in use.
+        if self.primary_of(name).await == Some(id)
+            && let Err(error) = self.remove_view(name).await
+        {
+            tracing::warn!(volume = name, %error, "cannot remove the view of a former primary");
+        }
+        self.set_use(id, name, state).await
     }
 
     /// Returns true if an operator has removed the engine's volume for a kept copy.
@@ -282,6 +303,9 @@ impl Volumes {
     pub async fn delete_from_copy(&self, id: CopyId, name: &str) -> Result<(), OpError> {
         let engine_name = id.engine_name(name);
         self.find_removable(&engine_name).await?;
+        if self.primary_of(name).await == Some(id) {
+            self.remove_view(name).await?;
+        }
 
         // From here on, nothing creates the engine's volume again, and a crash ends in the deletion.
         self.set_use(id, name, VolumeUse::Abandoned).await?;

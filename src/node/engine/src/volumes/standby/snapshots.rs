@@ -257,7 +257,8 @@ impl Volumes {
     pub async fn delete_released_snapshots(&self, id: CopyId) -> Result<(), OpError> {
         let file_system = self.mounted(id).await?;
 
-        for path in file_system.list(BACKUPS).await? {
+        for name in file_system.list(BACKUPS).await? {
+            let path = format!("{BACKUPS}/{name}");
             let held = self.copy_locks.held.lock().clone();
             if held.iter().all(|snapshot| snapshot.backup_path() != path) {
                 file_system.delete_subvolume(&path).await?;

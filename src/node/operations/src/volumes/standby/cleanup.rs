@@ -9,7 +9,7 @@
 use super::Work;
 use crate::volumes::{VolumeError, VolumeService};
 use peer_core::view::{RequestedStorage, StandbyWork};
-use peer_engine::volumes::{CopyRole, LocalCopy, VolumeUse};
+use peer_engine::volumes::{CopyRole, LocalCopy, OwnName, VolumeUse};
 use peer_io_util::clock::aligned_interval;
 use peer_model::ids::NodeId;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
@@ -42,6 +42,10 @@ impl VolumeService {
     pub(super) async fn clean_up_copies(self) {
         let mut reported = Vec::new();
         let mut ticks = aligned_interval(CLEANUP_INTERVAL);
+
+        while self.volumes.recover_copies().await.is_err() {
+            ticks.tick().await;
+        }
 
         loop {
             ticks.tick().await;
@@ -128,7 +132,7 @@ impl VolumeService {
 
         let work = self.confirmed_standby_work().await?;
         match self.volume_step(id, name, &work).await? {
-            Some(VolumeStep::Retire(state)) => self.volumes.set_use(id, name, state).await?,
+            Some(VolumeStep::Retire(state)) => self.volumes.retire(id, name, state).await?,
             Some(VolumeStep::Delete) => self.volumes.delete_from_copy(id, name).await?,
             None => {}
         }
@@ -191,6 +195,21 @@ impl VolumeService {
         }
     }
 
+    /// Provides the view of a volume that is in use. Returns true if other data has taken its name.
+    async fn is_name_taken(&self, id: CopyId, name: &str) -> bool {
+        // A conversion writes under that name.
+        let Some(_converting) = self.conversions.lock(name, Duration::ZERO).await else {
+            return false;
+        };
+        // An import replaces the volume.
+        let Some(_transferring) = self.locks.lock(name, Duration::ZERO).await else {
+            return false;
+        };
+
+        self.volumes.primary_of(name).await == Some(id)
+            && self.volumes.provide_view(id, name).await == Ok(OwnName::OutdatedVolume)
+    }
+
     /// Returns a problem for each volume that only an operator can delete.
     async fn kept_copies(&self) -> Vec<NodeProblem> {
         let mut problems = Vec::new();
@@ -199,6 +218,9 @@ impl VolumeService {
             for (name, state) in &copy.volumes {
                 if *state == VolumeUse::Kept && self.volumes.has_image(id).await != Ok(false) {
                     problems.push(kept_copy(id, name));
+                }
+                if *state == VolumeUse::InUse && self.is_name_taken(id, name).await {
+                    problems.push(outdated_volume(name));
                 }
             }
         }
@@ -259,6 +281,18 @@ fn kept_copy(id: CopyId, volume: &str) -> NodeProblem {
         format!(
             "on that node, read it as the Docker volume {name}, and then delete it with `docker ps \
              -aq --filter volume={name} | xargs -r docker rm; docker volume rm {name}`"
+        ),
+    )
+    .about(Subject::volume(volume))
+}
+
+fn outdated_volume(volume: &str) -> NodeProblem {
+    NodeProblem::warning(
+        ConditionKind::StandbyCopyKept,
+        "the Docker volume of this name has outdated data, which `docker run` would mount",
+        format!(
+            "on that node, delete it with `docker ps -aq --filter volume={volume} | xargs -r docker \
+             rm; docker volume rm {volume}`"
         ),
     )
     .about(Subject::volume(volume))

@@ -59,10 +59,18 @@ impl Transfer {
             return Self::plan_forced(snapshot, view, standby, node, force);
         }
 
+        if node == Some(view.binding.node) {
+            return Err(VolumeError::AlreadyPrimary {
+                volume: name.to_owned(),
+                host: view.hostname.clone(),
+            });
+        }
+
         // Without a standby, the move selects a node.
         let most_recent = standby.usable.first().map(|usable| usable.node);
         let node = node.or(most_recent);
-        Self::plan_move(coordinator, snapshot, name, node, false).await
+        let planned = Self::plan_move(coordinator, snapshot, name, node, false).await;
+        planned.map_err(VolumeError::for_unfinished_move)
     }
 
     fn plan_forced(
@@ -104,7 +112,9 @@ impl Transfer {
                 .iter()
                 .map(|view| (view.binding.name.clone(), view.index))
                 .collect(),
-            loss: format!("the copy was {age} old, and any later writes are only on {host}"),
+            loss: format!(
+                "the copy was {age} old; the writes that {host} took after it are only there"
+            ),
         };
         Ok(Self {
             name: name.clone(),
