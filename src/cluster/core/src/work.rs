@@ -105,6 +105,7 @@ impl WorkKind {
                     | Change::StandbyState
                     | Change::Record(
                         Key::Volume(_)
+                            | Key::JobRuns(..)
                             | Key::Service(_)
                             | Key::Revision(..)
                             | Key::NodeDescription(_)

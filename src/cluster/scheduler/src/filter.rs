@@ -220,7 +220,9 @@ impl FilterFailure {
             FilterFailure::Cpus => "insufficient CPUs".to_owned(),
             FilterFailure::Memory => "insufficient memory".to_owned(),
             FilterFailure::DiskPressure => "insufficient disk space".to_owned(),
-            FilterFailure::StandbyUnsupported => "no btrfs for peer.standby".to_owned(),
+            FilterFailure::StandbyUnsupported => {
+                "peer.standby needs a full node with btrfs".to_owned()
+            }
             FilterFailure::Generic(index) => {
                 let reserved = &spec.task.resources.reserve_generic;
                 let kind = reserved.keys().nth(index).map(String::as_str);

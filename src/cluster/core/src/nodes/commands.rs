@@ -165,7 +165,8 @@ fn with_role(
     Ok(write)
 }
 
-/// Checks that the cluster can still elect a leader once the node is a worker.
+/// Checks that the cluster can still elect a leader once the node is a worker, and that it needs
+/// no copy of a standby volume there.
 fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
     if !has_other_full_node(id, cluster) {
         return Err(RequestError::DemotesLastFullNode);
@@ -174,7 +175,7 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
         return Err(RequestError::DemotionLosesQuorum);
     }
 
-    Ok(())
+    crate::volumes::standby::nodes::check_demotion(id, cluster)
 }
 
 /// Returns true if the cluster has a full node other than `id`, even one that is down.

@@ -4,7 +4,7 @@ use super::cluster::{SEC, id};
 use super::conditions::{drain, texts};
 use super::*;
 use crate::io::{StandbyError, VolumeChange};
-use crate::view::StandbyView;
+use crate::view::{RequestedStorage, StandbyView};
 use peer_model::problem::{NodeProblem, Subject};
 use peer_model::trust::Role::{self, Full, Worker};
 use peer_model::volumes::standby::{
@@ -303,6 +303,50 @@ fn new_task_serves_old_data_when_last_copy_fails() {
     scenario.run(5);
     assert_eq!(scenario.running_tasks().len(), 1);
     assert_eq!(scenario.binding().replication, None);
+
+    // The update must not count as a success.
+    scenario.run(10);
+    let service = ServiceId::from_name(scenario.cluster.cores[0].cluster.id, "db");
+    let verdict = &scenario.cluster.store(0).progress(service).unwrap().rollout;
+    assert!(format!("{verdict:?}").contains("no space"), "{verdict:?}");
+}
+
+#[test]
+fn conversion_is_not_due_before_hook_has_passed() {
+    let mut scenario = Scenario::with_service(None);
+    let mut spec = database(Some("manual"));
+    spec["Labels"]["peer.pre-start"] = json!("migrate");
+    scenario.update(&spec).unwrap();
+    scenario.run(1);
+
+    let work = scenario.cluster.cores[PRIMARY].query().standby_work();
+    assert_eq!(work[VOLUME].storage, RequestedStorage::Unchanged);
+}
+
+#[test]
+fn machine_shutdown_waits_until_standby_has_last_writes() {
+    for (lag, is_given_up) in [(SEC, false), (600 * SEC, true)] {
+        let (mut scenario, standby) = Scenario::converted("manual");
+        scenario.reports.insert(standby, report(Some(lag)));
+        scenario.run(1);
+
+        scenario.cluster.handle(PRIMARY, Event::MachineShutdown);
+        scenario.run(30);
+
+        let mut warnings = scenario.cluster.warnings.iter();
+        let has_warned = warnings.any(|warning| warning.contains("lacks the last writes"));
+        assert_eq!(has_warned, is_given_up, "{lag:?}");
+    }
+}
+
+#[test]
+fn node_with_copy_is_not_demoted() {
+    let (mut scenario, standby) = Scenario::protected("manual");
+
+    for node in [PRIMARY, standby] {
+        let reply = scenario.cluster.set_role(0, node, Worker);
+        assert_refused(reply, "needs a full node");
+    }
 }
 
 #[test]

@@ -74,7 +74,9 @@ impl VolumeBinding {
         let name = &self.name;
         match self.replication {
             Some(_) => {
-                format!("continue with the standby by running `peer volume failover {name}`")
+                format!(
+                    "use the standby: `peer volume failover {name}` shows its age and the next step"
+                )
             }
             None => recovery_advice(name),
         }

@@ -35,7 +35,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(failover(query, set));
 
         if view.is_primary_lost {
-            advise_failover(query, set, &view, conditions);
+            advise_failover(query, set, &view, &writers, conditions);
         } else if view.mode.is_some() {
             conditions.extend(standby_problem(query, set, &view, &writers));
             conditions.extend(unfenced_writer(set, &view, &writers));
@@ -62,7 +62,7 @@ fn labels_without_volume(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.push(Condition::error(
                 ConditionKind::StandbyMissing,
                 Subject::service(&service.name),
-                format!("it has the label {STANDBY_LABEL}, but no volume, so nothing is copied"),
+                format!("it has the label {STANDBY_LABEL}, but writes to no volume, so nothing is copied"),
                 "mount a volume where it keeps its data, or remove the label",
             ));
         }
@@ -194,6 +194,7 @@ fn advise_failover(
     query: &Query<'_>,
     set: &VolumeSet<'_>,
     view: &StandbyView,
+    writers: &Writers<'_>,
     conditions: &mut [Condition],
 ) {
     let Some(standby) = view.usable.first() else {
@@ -207,20 +208,22 @@ fn advise_failover(
         whole_seconds(standby.lag)
     );
 
-    let advice = failover_advice(set.name(), &host);
-    let advice = match view.mode {
-        // Only the end of the task's permit proves that it has stopped, and that agent renews it.
-        Some(StandbyMode::Auto) if query.cluster.members.is_reachable(set.node) => format!(
-            "{copy}, but peer does not fail over by itself while the agent on {host} responds: \
-             repair that node, or run `peer volume failover --force {}`",
-            set.name()
-        ),
-        Some(StandbyMode::Auto) => format!(
-            "{copy}, and peer fails over once the task has certainly stopped, unless the lag was \
-             over {}: otherwise, {advice}",
-            whole_seconds(MAX_AUTO_FAILOVER_LAG)
-        ),
-        Some(StandbyMode::Manual) | None => format!("{copy}: {advice}"),
+    let name = set.name();
+    let is_automatic =
+        view.mode == Some(StandbyMode::Auto) && unfenced_writer(set, view, writers).is_none();
+
+    // A responding agent renews its task's permit, so there is no automatic failover.
+    let advice = if query.cluster.members.is_reachable(set.node) {
+        format!("{copy}: repair {host}, or run `peer volume failover --force {name}`")
+    } else if is_automatic {
+        format!(
+            "{copy}: wait half a minute for the automatic failover, which needs a lag below {} and \
+             a machine that is really off; after that, {}",
+            whole_seconds(MAX_AUTO_FAILOVER_LAG),
+            failover_advice(name, &host)
+        )
+    } else {
+        format!("{copy}: {}", failover_advice(name, &host))
     };
 
     for condition in conditions {

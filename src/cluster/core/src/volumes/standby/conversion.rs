@@ -75,18 +75,13 @@ impl FailedConversions {
         store: &Store,
         specs: &SpecCache,
     ) -> ConversionGate {
-        // The restart of a task must not wait.
+        // The restart of a task must not wait, and neither must a hook or a one-off command.
         let has_run = store.status_of(task).is_some_and(TaskStatus::has_run);
-        if has_run || !task.desired.is_live() {
+        if has_run || !task.desired.is_live() || task.run.is_some() {
             return ConversionGate::Open;
         }
 
-        // A hook or a one-off command waits like the service for which it runs. The conversion would
-        // otherwise have to stop it.
-        let owner = store.service(task.service).and_then(|job| job.owner);
-        let owner_spec = owner.and_then(|owner| specs.current(owner, store));
-        let wants_standby = owner_spec.map_or(spec, AsRef::as_ref).standby().is_some();
-
+        let wants_standby = spec.standby().is_some();
         for claim in specs.claims(task, store) {
             let name = &claim.name;
             let binding = store.volume(name);

@@ -4,6 +4,7 @@
 //! service writes to. Groups with a common volume are merged.
 
 use crate::cluster::SpecCache;
+use peer_model::jobs::PreStartState;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::spec::{Mode, ServiceSpec, StandbyMode};
@@ -35,6 +36,8 @@ pub struct Writers<'a> {
 struct Writer<'a> {
     revision: RevisionId,
     spec: &'a ServiceSpec,
+    /// True if the revision has added or removed the label, and its pre-start hook has not passed.
+    awaits_hook: bool,
     /// The bound volumes to which the replica writes.
     volumes: Arc<[String]>,
 }
@@ -54,6 +57,7 @@ impl<'a> Writers<'a> {
                     by_volume.entry(name.clone()).or_default().push(Writer {
                         revision: service.current,
                         spec,
+                        awaits_hook: awaits_hook(service, spec, store, specs),
                         volumes: volumes.clone(),
                     });
                 }
@@ -79,6 +83,15 @@ impl<'a> Writers<'a> {
             },
             None => RequestedStorage::Plain,
         }
+    }
+
+    /// Like [`Self::storage`], but a change waits for its pre-start hook. A conversion would have to
+    /// stop that hook, and a failed one would only cause a second conversion.
+    pub fn due_storage(&self, volume: &str) -> RequestedStorage {
+        if self.of(volume).iter().any(|writer| writer.awaits_hook) {
+            return RequestedStorage::Unchanged;
+        }
+        self.storage(volume)
     }
 
     /// Returns the most cautious mode among the labelled writers of `volume`, if it has one.
@@ -114,6 +127,19 @@ impl<'a> Writers<'a> {
         }
         group
     }
+}
+
+/// Returns the value of [`Writer::awaits_hook`] for a service whose current spec is `spec`.
+fn awaits_hook(service: &Service, spec: &ServiceSpec, store: &Store, specs: &SpecCache) -> bool {
+    // After an automatic rollback, the hook is that of the rejected revision.
+    if service.rejection.is_some() {
+        return false;
+    }
+
+    let previous = service.previous.and_then(|revision| specs.get(revision));
+    let had_label = previous.is_some_and(|previous| previous.standby().is_some());
+    had_label != spec.standby().is_some()
+        && !matches!(store.requested_hook_state(service), PreStartState::Passed)
 }
 
 /// Returns the bound volumes to which each replica of a service writes. Replicas with the same

@@ -1,7 +1,9 @@
 //! The nodes that can have a copy, and the check of a new label against them.
 
 use super::groups::volumes_by_replica;
-use crate::io::RequestError;
+use super::sets;
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, StandbyError};
 use crate::query::list_names;
 use peer_model::ids::NodeId;
 use peer_model::services::Service;
@@ -53,7 +55,7 @@ pub fn describe_obstacles(
         .max_by_key(|(_, hosts)| hosts.len());
     match most_frequent {
         Some((reason, hosts)) => format!("{} cannot have it, because {reason}", list_names(hosts)),
-        None => "add a node with `peer node add`, or activate one that is drained".to_owned(),
+        None => "start or activate another node, or add one with `peer node add`".to_owned(),
     }
 }
 
@@ -143,6 +145,23 @@ fn data_nodes(spec: &ServiceSpec, service: Option<&Service>, store: &Store) -> B
 
     let bindings = names.iter().filter_map(|name| store.volume(name));
     bindings.map(|binding| binding.node).collect()
+}
+
+/// Refuses to make a worker of a node that has a primary or a standby. A node that is down has no
+/// copy that the cluster could use, and an operator may need to revoke its rights.
+pub fn check_demotion(node: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+    if !cluster.members.is_present(node) {
+        return Ok(());
+    }
+
+    let mut sets = sets::all(&cluster.store).into_values();
+    match sets.find(|set| set.node == node || set.replication.standby == Some(node)) {
+        Some(set) => Err(RequestError::Standby(StandbyError::HasCopy {
+            volume: set.name().to_owned(),
+            hostname: cluster.store.hostname(node),
+        })),
+        None => Ok(()),
+    }
 }
 
 /// Returns true if the node has reported that it cannot have copies. An agent that has just started

@@ -87,7 +87,7 @@ impl Query<'_> {
                     .members
                     .address(binding.node)
                     .filter(|_| is_reachable),
-                storage: writers.storage(name),
+                storage: writers.due_storage(name),
                 revision: writers.revision(name),
                 is_protected,
             };

@@ -3,7 +3,7 @@
 use super::storage::Storage;
 use crate::limits::MAX_STANDBY_NAME_BYTES;
 use crate::spec::json_cursor::quoted;
-use crate::spec::{Mode, MountKind, ServiceSpec, SpecError};
+use crate::spec::{Mode, Mount, MountKind, ServiceSpec, SpecError};
 use crate::volumes::names::directory_of;
 
 /// Keeps a copy of the service's volumes on another node, a few seconds behind. With `manual`, an
@@ -51,6 +51,14 @@ impl ServiceSpec {
 
     /// Refuses a [`STANDBY_LABEL`] that could not protect all of the service's data.
     pub fn check_standby(&self) -> Result<(), SpecError> {
+        // A key such as `peer.standby.mode` would leave the data unprotected.
+        let has_suffix = |key: &&String| key.starts_with(&format!("{STANDBY_LABEL}."));
+        if let Some(key) = self.labels.keys().find(has_suffix) {
+            let reason =
+                format!("unknown label: use {STANDBY_LABEL}=manual or {STANDBY_LABEL}=auto");
+            return Err(SpecError::in_label(key, reason));
+        }
+
         match self.standby_obstacle() {
             Some(reason) => Err(SpecError::in_label(STANDBY_LABEL, reason)),
             None => Ok(()),
@@ -76,11 +84,32 @@ impl ServiceSpec {
             return Some(reason);
         }
 
+        if let Some(name) = self.only_read_volume() {
+            return Some(format!(
+                "the service only reads volume {name}: put the label on the service that writes to it"
+            ));
+        }
+
         // The image may declare a volume, which only the task's node can see.
         if !self.binds_volumes() && !self.keeps_anonymous_volumes() {
             return Some("the service writes to no volume: mount one, or remove the label".into());
         }
         None
+    }
+
+    /// Returns a volume that the service reads, if it mounts none that it writes to.
+    fn only_read_volume(&self) -> Option<String> {
+        let mut mounts = self.task.container.mounts.iter();
+        if self.binds_volumes() || mounts.any(Mount::is_anonymous_data) {
+            return None;
+        }
+
+        // A host path may be the configuration of a database whose image declares its volume.
+        let mut names = self
+            .sample_volume_claims()
+            .into_iter()
+            .map(|claim| claim.name);
+        names.find(|name| directory_of(name).is_none())
     }
 
     /// Describes a mount with data that a standby would leave out.
@@ -149,6 +178,9 @@ mod tests {
     #[test]
     fn label_that_would_leave_data_unprotected_is_refused() {
         let volume = || mounting("volume", "data");
+        let mut reader = volume();
+        reader["Mounts"][0]["ReadOnly"] = json!(true);
+
         for (spec, cause) in [
             (service("true", replicas(1), volume()), "manual or auto"),
             (
@@ -160,6 +192,10 @@ mod tests {
                 "host directory /srv/pg",
             ),
             (service("manual", replicas(2), json!({})), "no volume"),
+            (
+                service("manual", replicas(1), reader),
+                "only reads volume data",
+            ),
         ] {
             let error = spec.check_standby().unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
