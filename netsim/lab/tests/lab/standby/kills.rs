@@ -109,11 +109,7 @@ fn conversion_continues_after_kill_in_either_direction() {
         old
     };
     let kill_when = |failure: Failure, condition: &dyn Fn() -> bool| {
-        db.expect(wait_until(
-            "the conversion is under way",
-            TIMEOUT,
-            condition,
-        ));
+        db.expect(wait_until("the conversion has begun", TIMEOUT, condition));
         db.kill(node, failure);
         db.revive(node, failure);
     };

@@ -97,7 +97,7 @@ fn full_primary_is_reported_and_stays_writable() {
     assert!(chunks.any(|number| !db.write_chunk(pair.primary, number)));
     db.wait_for_condition(pair.primary, "standby-full");
 
-    // The file system has not turned read-only, and no snapshot keeps the deleted data for good.
+    // The file system has not turned read-only, and no snapshot keeps the deleted data permanently.
     db.free_disk(pair.primary);
     db.exec(pair.primary, "rm /data/chunk*");
     db.wait_until("the task can write", || db.write_chunk(pair.primary, 0));

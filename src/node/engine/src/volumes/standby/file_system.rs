@@ -2,6 +2,9 @@
 //!
 //! The image is preallocated, because btrfs turns read-only if a write to its device fails. It grows
 //! in steps while it is mounted. Its loop device detaches itself with the last mount.
+//!
+//! That device uses the page cache, and passes flushes on. With direct I/O, `btrfs send` would read
+//! each changed page from the disk, which slows down both the tasks and a handover.
 
 use super::namespace::{EngineNamespace, run};
 use super::snapshots::SnapshotId;
@@ -180,22 +183,21 @@ impl FileSystem {
         mount.args(["-t", "btrfs", "-o", "loop,noatime,nodiscard"]);
         mount.arg(self.image()).arg(self.mount_point());
         run("mounting the copy", &mut mount).await?;
-
-        // Without direct I/O, each page is cached twice. Not every file system supports it.
-        if let Err(error) = self.configure_device("--direct-io=on").await {
-            tracing::debug!(copy = %self.id, %error, "the copy uses buffered I/O");
-        }
         Ok(())
     }
 
-    /// Runs `losetup` with this option for the loop device.
-    async fn configure_device(&self, option: &str) -> Result<(), OpError> {
+    /// Makes the loop device as large as the image.
+    async fn resize_device(&self) -> Result<(), OpError> {
         let mut list = self.namespace.command("losetup");
         list.args(["--noheadings", "--output", "NAME", "--associated"]);
         let device = run("finding the loop device", list.arg(self.image())).await?;
 
         let mut losetup = self.namespace.command("losetup");
-        run("changing the loop device", losetup.args([option, &device])).await?;
+        run(
+            "growing the loop device",
+            losetup.args(["--set-capacity", &device]),
+        )
+        .await?;
         Ok(())
     }
 
@@ -265,7 +267,7 @@ impl FileSystem {
         }
 
         // This also completes a growth that a crash has interrupted.
-        self.configure_device("--set-capacity").await?;
+        self.resize_device().await?;
         let mut resize = self.namespace.command("btrfs");
         resize.args(["filesystem", "resize", "max"]);
         run("growing the file system", resize.arg(self.mount_point())).await?;
@@ -366,9 +368,11 @@ impl FileSystem {
 /// Returns the copies whose image is in the engine's data directory.
 pub async fn list_images(namespace: &EngineNamespace) -> Result<Vec<CopyId>, OpError> {
     let directory = namespace.reach(&namespace.root.join(COPIES_DIRECTORY));
-    let listing = move || match directory.exists() {
-        true => list(&directory),
-        false => Ok(Vec::new()),
+    let listing = move || {
+        if !directory.exists() {
+            return Ok(Vec::new());
+        }
+        list(&directory)
     };
 
     let names = on_disk("listing the copies", listing).await?;

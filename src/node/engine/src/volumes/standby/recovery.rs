@@ -1,10 +1,11 @@
 //! The recovery of copies that the ledger does not list, because the agent's data was lost.
 //!
-//! A recovered copy is in no use. It becomes a primary again if a binding names it, and is otherwise
-//! kept for an operator.
+//! A standby continues where it was. A writable copy becomes a primary again if a binding names it,
+//! and is otherwise kept for an operator.
 
 use super::file_system::{self, LIVE};
 use super::records::{CopyRole, LocalCopy, VolumeUse};
+use super::snapshots::{ReceivedSnapshot, read_latest};
 use crate::volumes::Volumes;
 use peer_model::engine::OpError;
 use peer_model::volumes::standby::CopyId;
@@ -36,19 +37,20 @@ impl Volumes {
             return Ok(());
         }
 
-        // The source of a standby is unknown. No primary has the standby's own id as its standby.
+        // A copy with neither data nor a snapshot stays like this, and is then deleted.
         let mut copy = LocalCopy {
-            role: CopyRole::Standby { source: id },
+            role: CopyRole::Writable,
             volumes: BTreeMap::new(),
         };
 
         let file_system = self.mounted(id).await?;
         if file_system.contains(LIVE).await? {
-            copy.role = CopyRole::Writable;
             for name in file_system.list(LIVE).await? {
                 self.provide_engine_volume(&file_system, &name).await?;
                 copy.volumes.insert(name, VolumeUse::Promoted);
             }
+        } else if let Some(ReceivedSnapshot { source, .. }) = read_latest(&file_system).await? {
+            copy.role = CopyRole::Standby { source };
         }
 
         self.change_ledger(|entries| {

@@ -59,6 +59,8 @@ pub struct SnapshotHeader {
 /// The latest complete snapshot of a standby.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReceivedSnapshot {
+    /// The primary that has sent it.
+    pub source: CopyId,
     /// The snapshot.
     pub id: SnapshotId,
     /// Its volumes, each with the time of its binding.

@@ -90,7 +90,7 @@ impl Session<'_> {
         Ok(hasher.finish())
     }
 
-    /// Waits until the hold with this `version` has stopped the volume's tasks for good.
+    /// Waits until the hold with this `version` has stopped the volume's tasks, and that is on disk.
     pub(super) async fn wait_until_stopped(
         &self,
         name: &str,

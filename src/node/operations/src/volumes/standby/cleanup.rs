@@ -98,11 +98,11 @@ impl VolumeService {
         }
 
         // This waits for a round that has not noticed its end yet.
-        let volumes = match self.volumes.has_image(id).await? {
-            true => self.volumes.expect_snapshot(id).await?.latest,
-            false => None,
-        };
-        let volumes = volumes.map(|latest| latest.volumes).unwrap_or_default();
+        let mut latest = None;
+        if self.volumes.has_image(id).await? {
+            latest = self.volumes.expect_snapshot(id).await?.latest;
+        }
+        let volumes = latest.map(|latest| latest.volumes).unwrap_or_default();
 
         let work = self.confirmed_standby_work().await?;
         if is_assigned(id, source, self.node, &work) {
@@ -163,9 +163,10 @@ impl VolumeService {
                 if item.binding.node != self.node =>
             {
                 let is_superseded = replication.is_some_and(|state| state.contains_writes_of(id));
-                let state = match is_superseded {
-                    true => VolumeUse::Superseded,
-                    false => VolumeUse::Kept,
+                let state = if is_superseded {
+                    VolumeUse::Superseded
+                } else {
+                    VolumeUse::Kept
                 };
                 return Ok(Some(VolumeStep::Retire(state)));
             }

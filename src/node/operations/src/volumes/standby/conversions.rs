@@ -368,9 +368,10 @@ mod tests {
     /// Describes the conversions of `volumes` for a service with or without the label.
     fn select(has_label: bool, volumes: &[Volume]) -> Vec<String> {
         let group = volumes.iter().map(|volume| volume.0.to_owned()).collect();
-        let storage = match has_label {
-            true => RequestedStorage::Standby { group },
-            false => RequestedStorage::Plain,
+        let storage = if has_label {
+            RequestedStorage::Standby { group }
+        } else {
+            RequestedStorage::Plain
         };
 
         let mut work = Work::new();

@@ -3,6 +3,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `follower` | Requests the snapshots of a primary for the standby on this node |
+//! | `progress` | Keeps the results of those requests, for the reports |
 //! | `conversions` | Selects the volumes to convert, and reports failures |
 //! | `convert` | Runs one conversion, and stops the volume's tasks for its end |
 //! | `upkeep` | Checks for btrfs, grows the copies, and reports the standbys |
@@ -14,9 +15,10 @@ mod cleanup;
 mod conversions;
 mod convert;
 mod follower;
+mod progress;
 mod upkeep;
 
-pub(super) use follower::Progress;
+pub(super) use progress::Progress;
 
 use super::{Coordinator, VolumeService};
 use conversions::Conversions;
