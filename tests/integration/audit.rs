@@ -58,7 +58,9 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         .await
         .expect_success();
 
-    let user = format!("uid {}", rustix::process::geteuid().as_raw());
+    let mut login = tokio::process::Command::new("sh");
+    login.args(["-c", "id -un $(cat /proc/self/loginuid) || id -un"]);
+    let user = login.run().await.expect_success().trim().to_owned();
     let web = [
         &*format!("{user}|node1|service.create|web|1"),
         "ann|node2|service.update|web|2",

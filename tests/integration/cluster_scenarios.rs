@@ -818,13 +818,13 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
 
     assert_eq!(
         peer("cluster settings").await.expect_success(),
-        "Rebalance:  spread\nAutolock:   off\n"
+        "Rebalance:  spread\nAutolock:   off\nAPI:        off\n"
     );
     assert_eq!(
         peer("cluster settings --rebalance even")
             .await
             .expect_success(),
-        "Rebalance:  even\nAutolock:   off\n"
+        "Rebalance:  even\nAutolock:   off\nAPI:        off\n"
     );
     greeters.cluster.shutdown().await;
 }

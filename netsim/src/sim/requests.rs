@@ -127,6 +127,7 @@ impl Requests {
             id,
             request: attempt.request.clone(),
             options: RequestOptions {
+                client: None,
                 actor: Some(actor),
                 ticket: Some(attempt.ticket),
                 fingerprint: None,

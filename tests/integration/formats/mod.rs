@@ -11,6 +11,7 @@
 //! the bytes. Samples do not use constants or defaults of the program, because those may change.
 
 mod cluster_backup;
+mod credentials;
 mod data_dir;
 mod deletion;
 mod https;

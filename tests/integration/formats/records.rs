@@ -582,6 +582,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         certificates: vec![certificate],
         created: wall(74),
         updated: wall(75),
+        restricted: Vec::new(),
     };
     let ca = ApiCa {
         cert_pem: "new".into(),
@@ -600,6 +601,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         action: "service.update".into(),
         object: "web".into(),
         revision: Some(3_016),
+        stack: None,
     };
 
     let former = FormerNode {
@@ -616,6 +618,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         (Key::JoinToken(token.id()), Value::JoinToken(token)),
         (Key::ApiClient("alice".into()), Value::ApiClient(client)),
         (Key::ApiCa, Value::ApiCa(ca)),
+        (Key::ApiPort, Value::ApiPort(6_004)),
         (
             Key::AccessAudit(entry.id),
             Value::AccessAudit(entry.clone()),
@@ -700,6 +703,9 @@ fn every_record_kind_matches_golden_bytes() {
         );
 
         for (name, record) in super::standby::extended_records(&samples) {
+            golden.value(name, &record);
+        }
+        for (name, record) in super::credentials::extended_records(&samples) {
             golden.value(name, &record);
         }
     });

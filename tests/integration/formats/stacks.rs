@@ -92,6 +92,7 @@ fn release() -> Release {
         }],
         failures: vec![failure],
         notes: vec!["note".into()],
+        grant: None,
     }
 }
 

@@ -38,7 +38,8 @@ const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /
                         /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
                         /peer/services/x/canary /peer/routes /peer/tls/certificates \
                         /peer/tls/settings /peer/services/x/runs /peer/alerts \
-                        /peer/deletions /peer/stacks /peer/stacks/x /peer/stacks/x/releases";
+                        /peer/deletions /peer/stacks /peer/stacks/x /peer/stacks/x/releases \
+                        /peer/whoami /peer/metrics";
 
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.
 fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConfig {
@@ -87,10 +88,13 @@ fn agent_routes() -> BTreeSet<String> {
         "/containers",
         "/distribution",
         "/events",
+        "/exec",
         "/images",
         "/volumes",
     ];
-    let routes: BTreeSet<String> = peer_api::routes::example_paths()
+    let routes: BTreeSet<String> = peer_api::routes::examples()
+        .into_iter()
+        .map(|example| example.path)
         .filter(|path| {
             !engine_prefixes
                 .iter()
@@ -159,7 +163,7 @@ async fn revoked_client_loses_requests_and_open_streams() {
         .unwrap()
         .body;
     assert!(
-        audit.contains("\"bob\"") && audit.contains("\"uid "),
+        audit.contains("\"bob\"") && audit.contains("\"socket\""),
         "{audit}"
     );
 }
@@ -172,7 +176,9 @@ async fn certificate_signed_with_stolen_ca_key_is_refused() {
     let ca = node.query(|core| core.query().api_ca()).await.unwrap();
 
     for name in ["ann", "mallory"] {
-        let minted = certs::issue_client(&ca, name, wall()).unwrap().certified;
+        let minted = certs::issue_client(&ca, name, certs::LEAF_LIFETIME, wall())
+            .unwrap()
+            .certified;
         let minted = Credentials {
             ca: ca.cert_pem.clone(),
             cert: minted.chain_pem,
@@ -260,8 +266,10 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
     let reader = Credentials::issue(socket, "monitor", "read").await;
     let mut connection = reader.open(api(&node)).await.unwrap();
     let readable: BTreeSet<&str> = READABLE.split_whitespace().collect();
+    // The tests of credentials cover the dashboard's routes, of which some are streams.
     let routes = agent_routes()
         .into_iter()
+        .filter(|path| !path.starts_with("/peer/ui"))
         .chain(ENGINE_ROUTES.split_whitespace().map(str::to_owned));
     for path in routes.chain([
         format!("/tasks/{task}"),
@@ -519,7 +527,8 @@ async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
         ..
     } = &pair;
     let local = "/_ping /version /info /peer/status /peer/dashboard /peer/stop /swarm/init \
-                 /swarm/join /swarm/leave /swarm/unlock /peer/doctor /peer/identity/proof";
+                 /swarm/join /swarm/leave /swarm/unlock /peer/doctor /peer/identity/proof \
+                 /peer/whoami";
     let is_local = |path: &String| {
         local.split_whitespace().any(|local| local == path) || path.starts_with("/networks")
     };

@@ -17,7 +17,13 @@ pub const PEER: &str = env!("CARGO_BIN_EXE_peer");
 /// directory and its `DOCKER_CONFIG`.
 pub fn command(program: impl AsRef<OsStr>, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    for variable in ["DOCKER_CONTEXT", "DOCKER_HOST", "PEER_HOST", "PEER_TOKEN"] {
+    for variable in [
+        "DOCKER_CONTEXT",
+        "DOCKER_HOST",
+        "PEER_CREDENTIAL",
+        "PEER_HOST",
+        "PEER_TOKEN",
+    ] {
         command.env_remove(variable);
     }
 

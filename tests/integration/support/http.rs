@@ -77,15 +77,7 @@ impl Request {
 
     /// Sends the request on a new connection and returns as soon as the headers have arrived.
     pub async fn stream(self, server: impl Into<Server>) -> ResponseStream {
-        let mut connection = Connection::open(server).await.unwrap();
-        let (head, body) = connection.read_head(self).await.unwrap().into_parts();
-        ResponseStream {
-            status: head.status.as_u16(),
-            headers: head.headers,
-            body,
-            buffer: Vec::new(),
-            _connection: connection,
-        }
+        Connection::open(server).await.unwrap().stream(self).await
     }
 }
 
@@ -202,6 +194,18 @@ impl Connection {
             status: head.status.as_u16(),
             body: String::from_utf8(body.into())?,
         })
+    }
+
+    /// Sends a request and returns as soon as the headers have arrived.
+    pub async fn stream(mut self, request: Request) -> ResponseStream {
+        let (head, body) = self.read_head(request).await.unwrap().into_parts();
+        ResponseStream {
+            status: head.status.as_u16(),
+            headers: head.headers,
+            body,
+            buffer: Vec::new(),
+            _connection: self,
+        }
     }
 
     /// Waits until the server closes the connection. Fails if the server resets it.

@@ -22,9 +22,12 @@ pub struct Credentials {
 impl Credentials {
     /// Issues a certificate through an agent's socket.
     pub async fn issue(socket: &Path, name: &str, role: &str) -> Self {
-        let issued = http::post("/peer/certs", &json!({ "Name": name, "Role": role }))
-            .send(socket)
-            .await;
+        Self::issue_with(socket, &json!({ "Name": name, "Role": role })).await
+    }
+
+    /// Like [`Self::issue`], with the whole body of the request.
+    pub async fn issue_with(socket: &Path, request: &serde_json::Value) -> Self {
+        let issued = http::post("/peer/certs", request).send(socket).await;
         let issued = issued.expect_json(200);
 
         let field = |name: &str| issued[name].as_str().unwrap().to_owned();

@@ -116,6 +116,7 @@ mod networks;
 mod nodes;
 mod outbox;
 mod outputs;
+pub mod permissions;
 mod planning;
 mod ports;
 mod query;

@@ -431,6 +431,14 @@ pub enum RequestError {
     /// A standby cannot be promoted.
     #[error(transparent)]
     Standby(#[from] StandbyError),
+    /// The client's certificate does not permit the request.
+    #[error("{}{reason}", .field.as_ref().map(|field| format!("{field}: ")).unwrap_or_default())]
+    Forbidden {
+        /// The JSON path of the field that is not permitted, if one is.
+        field: Option<String>,
+        /// What the client may not do, and what would permit it.
+        reason: String,
+    },
 }
 
 impl RequestError {
@@ -455,6 +463,22 @@ impl RequestError {
         Self::InvalidSpec(SpecError::new(field, reason.into()))
     }
 
+    /// Returns the error for a request that the client's certificate does not permit.
+    pub fn forbidden(reason: String) -> Self {
+        Self::Forbidden {
+            field: None,
+            reason,
+        }
+    }
+
+    /// Like [`Self::forbidden`], for the field at the JSON path `field`.
+    pub fn forbidden_field(field: &str, reason: impl Into<String>) -> Self {
+        Self::Forbidden {
+            field: Some(field.to_owned()),
+            reason: reason.into(),
+        }
+    }
+
     /// Returns the error for a port that cannot be published.
     pub(crate) fn invalid_port(reason: String) -> Self {
         Self::invalid_field(PORTS_FIELD, reason)
@@ -464,6 +488,7 @@ impl RequestError {
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Forbidden { .. } => ErrorCode::Forbidden,
             Self::AlreadyExists(_) => ErrorCode::AlreadyExists,
             Self::Admission(error) => error.code(),
             Self::OutOfSequence | Self::MovesOutdated { .. } => ErrorCode::OutOfSequence,
@@ -532,6 +557,7 @@ impl RequestError {
         match self {
             Self::InvalidSpec(error) => Some(&error.field),
             Self::InvalidObject(error) => error.field(),
+            Self::Forbidden { field, .. } => field.as_deref(),
             Self::Subnet(SubnetError::Spec(error)) => Some(&error.field),
             Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
             Self::PortInUse { .. } => Some(PORTS_FIELD),

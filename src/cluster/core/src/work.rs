@@ -40,6 +40,8 @@ pub enum WorkKind {
     Deletions,
     /// The [conversions and copies](crate::Query::standby_work) of standby volumes.
     Standbys,
+    /// The [port](crate::Query::api_port) on which every node serves the TCP API.
+    ApiPort,
 }
 
 /// A change of the core's state.
@@ -58,20 +60,21 @@ pub(crate) enum Change<'a> {
 
 impl WorkKind {
     /// All kinds.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Certificates,
         Self::Backups,
         Self::Alerts,
         Self::SpareImages,
         Self::Deletions,
         Self::Standbys,
+        Self::ApiPort,
     ];
 
     /// Returns how long a task waits before it reads its work again, if the last query took
     /// `query_time`. The pause bounds the load of a costly query in a busy cluster.
     pub fn pause_after(self, query_time: Duration) -> Duration {
         match self {
-            Self::Certificates | Self::Backups | Self::Deletions => Duration::ZERO,
+            Self::Certificates | Self::Backups | Self::Deletions | Self::ApiPort => Duration::ZERO,
             Self::Alerts => {
                 (query_time * ALERTS_PAUSE_FACTOR).clamp(MIN_ALERTS_PAUSE, MAX_ALERTS_PAUSE)
             }
@@ -99,6 +102,7 @@ impl WorkKind {
                 Change::StandbyState => false,
             },
             Self::Deletions => matches!(change, Change::Record(Key::Deletion(_) | Key::VoterSet)),
+            Self::ApiPort => matches!(change, Change::Record(Key::ApiPort)),
             Self::Standbys => matches!(
                 change,
                 Change::Liveness

@@ -494,6 +494,7 @@ fn audit_value(number: u64, label: &str) -> Value {
         action: String::new(),
         object: label.to_owned(),
         revision: None,
+        stack: None,
     })
 }
 

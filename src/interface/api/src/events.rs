@@ -281,6 +281,7 @@ mod tests {
             action: "update",
             id: at.to_string(),
             attributes: BTreeMap::new(),
+            stack: None,
         }
     }
 

@@ -37,6 +37,7 @@ pub mod events;
 mod filters;
 mod handlers;
 pub mod http_server;
+mod login;
 mod lookup;
 mod mode_switch;
 mod passthrough;
@@ -95,8 +96,14 @@ pub struct ApiConfig {
     pub agent_version: String,
 }
 
-/// Returns the dashboard's current link. It changes with the node's address.
-pub type DashboardLink = Arc<dyn Fn() -> String + Send + Sync>;
+/// This node's dashboard.
+#[derive(Clone)]
+pub struct Dashboard {
+    /// Returns the current link, including its token. It changes with the node's address.
+    pub link: Arc<dyn Fn() -> String + Send + Sync>,
+    /// The dashboard's routes, for requests whose permission the API has checked.
+    pub routes: axum::Router,
+}
 
 /// The parts of the agent, other than the core, that the handlers use.
 #[derive(Clone)]
@@ -105,8 +112,8 @@ pub struct ApiDependencies {
     pub logs: Arc<dyn LogSource>,
     /// Recent cluster events.
     pub events: EventLog,
-    /// The dashboard link, including its token. `None` if the dashboard is not served.
-    pub dashboard_link: Option<DashboardLink>,
+    /// `None` if the dashboard is not served.
+    pub dashboard: Option<Dashboard>,
     /// The data plane that serves published ports on this node.
     pub mesh: Arc<dyn DataPlane>,
     /// Reads the state of this node's router and runs probes on any node's router.
@@ -210,7 +217,7 @@ impl Api {
         })
     }
 
-    /// Returns the same API without this node's engine, for clients of another machine.
+    /// Returns the same API without this node's engine, for clients that must not reach it.
     fn without_engine(&self) -> Arc<Self> {
         Arc::new(Self {
             agent: self.agent.clone(),

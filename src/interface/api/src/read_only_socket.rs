@@ -14,6 +14,7 @@ use peer_engine::docker::TaskConnection;
 use peer_io_util::task;
 use peer_model::audit::Actor;
 use peer_model::trust::access::ClientRole;
+use peer_model::trust::grant::Grant;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -39,7 +40,7 @@ async fn serve_connection(api: Arc<Api>, connection: TaskConnection) {
     };
     let caller = Caller {
         actor,
-        role: ClientRole::Read,
+        grant: Grant::of_role(ClientRole::Read),
         relay: None,
         certificate: None,
     };

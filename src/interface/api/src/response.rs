@@ -134,6 +134,7 @@ impl From<RequestError> for ApiError {
         let code = error.code();
         let status = match code {
             ErrorCode::NotFound => StatusCode::NOT_FOUND,
+            ErrorCode::Forbidden => StatusCode::FORBIDDEN,
             ErrorCode::AlreadyExists | ErrorCode::Conflict => StatusCode::CONFLICT,
             // Swarm also returns 500 here. Clients match on this error, then read the object again
             // and retry.

@@ -28,12 +28,13 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use peer_identity::certs::{self, ClientIdentity};
+use peer_identity::certs;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
 use peer_io_util::log_throttle::LogThrottle;
 use peer_io_util::{accept_loop, task};
 use peer_model::ids::NodeId;
-use peer_model::trust::access::{ClientRole, UnsealedApiCa};
+use peer_model::trust::access::{ClientIdentity, ClientRole, UnsealedApiCa};
+use peer_model::trust::grant::Grant;
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::fmt::Display;
@@ -49,7 +50,7 @@ use tokio_rustls::server::TlsStream;
 
 /// Maximum number of authenticated connections. Further connections are rejected.
 const MAX_CONNECTIONS: usize = 256;
-/// How many of those read-only clients may have, so that they cannot lock out an administrator.
+/// How many of those the other roles may have, so that they cannot lock out an administrator.
 const MAX_READ_ONLY_CONNECTIONS: usize = 192;
 /// Maximum number of concurrent TLS handshakes. On a worker, it limits the relayed connections.
 const MAX_HANDSHAKES: usize = 256;
@@ -57,10 +58,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Binds the TCP listener.
-pub async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(addr)
-        .await
-        .with_context(|| format!("--api tcp://{addr}: cannot listen on this address"))?;
+pub async fn bind(addr: SocketAddr) -> std::io::Result<TcpListener> {
+    let listener = TcpListener::bind(addr).await?;
     // Accepted connections inherit TCP keepalive, so a client that disappears frees its connection
     // slot.
     peer_mesh::configure_socket(&listener);
@@ -115,7 +114,11 @@ impl TlsServer {
     }
 
     /// Accepts connections until the API stops. `names` are this node's names and addresses.
+    /// Dropping the future ends the connections too.
     pub async fn listen(self: Arc<Self>, listener: TcpListener, names: ServerNames, relay: Relay) {
+        let stop = self.api.stop.child_token();
+        let _stop_on_drop = stop.drop_guard_ref();
+
         while let Some((stream, addr)) =
             accept_loop::accept(&listener, "the API over TCP", &self.api.stop).await
         {
@@ -129,7 +132,7 @@ impl TlsServer {
             let serving =
                 self.clone()
                     .serve_or_forward(stream, addr, names.current(), relay.clone(), slot);
-            task::spawn(self.api.stop.clone().run_until_cancelled_owned(serving));
+            task::spawn(stop.clone().run_until_cancelled_owned(serving));
         }
     }
 
@@ -248,11 +251,11 @@ impl TlsServer {
             return self.log_rejection(source, reason);
         };
 
-        let _read_only_permit = if role == ClientRole::Read {
+        let _read_only_permit = if role != ClientRole::Admin {
             let Ok(permit) = self.read_only.try_acquire() else {
                 let reason = format!(
-                    "{MAX_READ_ONLY_CONNECTIONS} read-only connections are already open \
-                     (MAX_READ_ONLY_CONNECTIONS)"
+                    "{MAX_READ_ONLY_CONNECTIONS} connections of clients without the role admin are \
+                     already open (MAX_READ_ONLY_CONNECTIONS)"
                 );
                 return self.log_rejection(source, reason);
             };
@@ -277,12 +280,17 @@ impl TlsServer {
     async fn authenticate<S>(
         &self,
         stream: S,
-        names: Vec<String>,
+        mut names: Vec<String>,
     ) -> anyhow::Result<Authenticated<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+
+        // A node does not know the names under which clients reach it. Only full nodes can get the
+        // CA's signature for any of them.
+        let requested = hello.client_hello().server_name().map(str::to_owned);
+        names.extend(requested.filter(|name| !names.contains(name)));
 
         // A certificate costs about as much as the handshake, so each connection gets a new one. It
         // is therefore never expired, and always from the current CA.
@@ -294,18 +302,18 @@ impl TlsServer {
 
         let (_, session) = tls.get_ref();
         let chain = session.peer_certificates();
-        let client = chain.and_then(|chain| ClientIdentity::from_cert(chain.first()?));
+        let client = chain.and_then(|chain| certs::client_identity(chain.first()?));
         let client = client.context("not a client certificate")?;
 
         // Another node may have issued the certificate a moment ago. `is_current` waits until this
         // node has applied the committed changes, so a second lookup can find it.
-        let mut role = clients::role_of(&self.api, &client).await;
-        if role.is_err() && consistency::is_current(&self.api).await {
-            role = clients::role_of(&self.api, &client).await;
+        let mut grant = clients::grant_of(&self.api, &client).await;
+        if grant.is_err() && consistency::is_current(&self.api).await {
+            grant = clients::grant_of(&self.api, &client).await;
         }
 
-        match role {
-            Ok(role) => Ok(Authenticated { tls, client, role }),
+        match grant {
+            Ok(Grant { role, .. }) => Ok(Authenticated { tls, client, role }),
             Err(error) => {
                 refuse_first_request(tls, &error).await;
                 Err(anyhow!(error.body.message))

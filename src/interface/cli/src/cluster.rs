@@ -1,4 +1,4 @@
-//! Cluster-wide commands: `peer dashboard` and `peer cluster`. `status` has `peer status`.
+//! Cluster-wide commands: `peer cluster`. `status` has `peer status`.
 
 mod status;
 
@@ -10,23 +10,12 @@ use super::error::CliError;
 use super::template;
 use crate::networks::Switch;
 use clap::{Args, Subcommand};
-use peer_api_types::{
-    ClusterSettings, ClusterStatus, DashboardResponse, NodeRole, UpdateResponse, WarningCode,
-};
+use peer_api_types::{ClusterSettings, ClusterStatus, NodeRole, UpdateResponse, WarningCode};
+use peer_model::trust::access::DEFAULT_API_PORT;
 use status::format_voters;
+use std::num::NonZeroU16;
 
-const DASHBOARD_EXAMPLES: &str = "\
-Examples:
-  peer dashboard                          print the URL for a browser on this machine
-  ssh -L 7373:127.0.0.1:7373 NODE         forward the dashboard of NODE to this machine";
-
-/// Print the URL of this node's dashboard
-///
-/// The URL contains the token that authorizes dashboard actions. Keep it secret: it allows changes
-/// to the cluster.
-#[derive(Debug, Args)]
-#[command(after_help = DASHBOARD_EXAMPLES)]
-pub struct DashboardArgs {}
+const SETTINGS_PATH: &str = "/peer/settings";
 
 /// Manage the cluster
 #[derive(Debug, Subcommand)]
@@ -69,6 +58,7 @@ const SETTINGS_EXAMPLES: &str = "\
 Examples:
   peer cluster settings                   show the settings
   peer cluster settings --rebalance off   move tasks only on request
+  peer cluster settings --api on          accept clients with a credential on every node
   peer cluster settings --autolock on     encrypt the keys of full nodes on disk";
 
 /// Arguments of `peer cluster settings`.
@@ -84,6 +74,10 @@ pub struct SettingsArgs {
     /// Encrypt the keys of full nodes on disk, so that a restarted node needs the unlock key
     #[arg(long, value_name = "on|off", hide_possible_values = true)]
     autolock: Option<Switch>,
+    /// Serve the API on every node, for clients with a certificate (on: TCP port 2376); a node's
+    /// own `peer start --api` takes precedence
+    #[arg(long, value_name = "on|off|PORT", value_parser = parse_api_port)]
+    api: Option<u16>,
     /// Format the output: json, or a Go template such as '{{.Rebalance}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
@@ -109,20 +103,20 @@ async fn settings(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    const PATH: &str = "/peer/settings";
-
     let change = ClusterSettings {
         rebalance: args.rebalance.clone(),
         autolock: args.autolock.map(|state| state == Switch::On),
+        api_port: args.api,
     };
     if change != ClusterSettings::default() {
-        let response: UpdateResponse = client.post(PATH, &change).await?;
+        check_api_setting_is_known(args, client).await?;
+        let response: UpdateResponse = client.post(SETTINGS_PATH, &change).await?;
         console.print_warnings(&response.warnings);
     }
 
     match args.format.as_deref() {
         None | Some("") => {
-            let settings: ClusterSettings = client.get(PATH).await?;
+            let settings: ClusterSettings = client.get(SETTINGS_PATH).await?;
             let rebalance = settings.rebalance.unwrap_or_default();
             let autolock = if settings.autolock == Some(true) {
                 "on"
@@ -131,6 +125,13 @@ async fn settings(
             };
             console.line(&format!("Rebalance:  {rebalance}"))?;
             console.line(&format!("Autolock:   {autolock}"))?;
+            if let Some(port) = settings.api_port {
+                let api = match port {
+                    0 => "off".to_owned(),
+                    port => format!("TCP port {port} on every node"),
+                };
+                console.line(&format!("API:        {api}"))?;
+            }
 
             if change.autolock == Some(true) {
                 console.line("")?;
@@ -138,15 +139,43 @@ async fn settings(
             }
             Ok(())
         }
-        Some("json") => console.line(client.get_text(PATH).await?.trim()),
-        Some(format) => console.line(&template::render(format, &client.get(PATH).await?)?),
+        Some("json") => console.line(client.get_text(SETTINGS_PATH).await?.trim()),
+        Some(format) => console.line(&template::render(
+            format,
+            &client.get(SETTINGS_PATH).await?,
+        )?),
     }
 }
 
-/// Runs `peer dashboard`.
-pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response: DashboardResponse = client.get("/peer/dashboard").await?;
-    console.line(&response.link)
+/// Fails if the agent is too old for `--api`, because it would ignore that field.
+async fn check_api_setting_is_known(args: &SettingsArgs, client: &Client) -> Result<(), CliError> {
+    if args.api.is_none() {
+        return Ok(());
+    }
+
+    let current: ClusterSettings = client.get(SETTINGS_PATH).await?;
+    match current.api_port {
+        Some(_) => Ok(()),
+        None => {
+            Err(CliError::new("the agent is too old for --api").hint("run: peer cluster upgrade"))
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected on, off, or a port from 1 to 65535")]
+struct InvalidApiPort;
+
+/// Returns the port for `--api`, or 0 for none.
+fn parse_api_port(text: &str) -> Result<u16, InvalidApiPort> {
+    match text {
+        "on" => Ok(DEFAULT_API_PORT),
+        "off" => Ok(0),
+        port => port
+            .parse()
+            .map(NonZeroU16::get)
+            .map_err(|_| InvalidApiPort),
+    }
 }
 
 /// Runs `peer cluster recover`. The agent decides whether the quorum is really lost.

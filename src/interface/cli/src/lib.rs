@@ -49,6 +49,8 @@ mod completer;
 mod completions;
 mod console;
 mod context;
+mod credential;
+mod dashboard;
 mod deletion;
 mod dial_stdio;
 mod doctor;
@@ -173,7 +175,7 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     #[command(subcommand)]
     Alert(alerts::AlertCommand),
-    Dashboard(cluster::DashboardArgs),
+    Dashboard(dashboard::DashboardArgs),
     Events(events::EventsArgs),
     Audit(audit::AuditArgs),
     #[command(subcommand)]
@@ -277,6 +279,8 @@ fn run_client(
             let client = Client::for_host(agent.resolve()?.as_ref())?
                 .with_policy(policy)
                 .with_notices(Console::stdio());
+            client.check_credential_is_used()?;
+
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -329,7 +333,7 @@ async fn run_client_command(
         Command::PortForward(args) => ports::forward::run(&args, client, console).await,
         Command::Run(args) => jobs::one_off::run(&args, client, console).await,
         Command::Token(args) => trust::tokens::run(&args, client, console).await,
-        Command::Dashboard(_) => cluster::dashboard(client, console).await,
+        Command::Dashboard(args) => dashboard::run(&args, client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
         Command::Alert(command) => alerts::run(&command, client, console).await,
         Command::Audit(args) => audit::audit(&args, client, console).await,

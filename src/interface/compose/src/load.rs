@@ -20,6 +20,7 @@ use crate::service::Service;
 use crate::source::Source;
 use crate::variables::{Environment, Variables};
 use crate::{environment, extends, include, merge, project, resolved, unset};
+use peer_model::images::ImageRef;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -72,7 +73,20 @@ impl Stack {
     /// Returns true if `image`, with or without a digest, is one of [`Self::builds`].
     pub fn builds_image(&self, image: &str) -> bool {
         let name = image.split_once('@').map_or(image, |(name, _)| name);
-        self.builds.contains_key(name)
+        self.builds.contains_key(name) || self.builds.keys().any(|it| self.own_name(it) == name)
+    }
+
+    /// Returns the name under which a client that is no administrator pushes `image`. It starts with
+    /// the stack's name, so that it replaces no image of another stack.
+    pub fn own_name(&self, image: &str) -> String {
+        let prefix = format!("{}_", self.name.to_ascii_lowercase());
+        let reference = ImageRef::parse(image);
+        if reference.name.starts_with(&prefix) && !reference.name.contains('/') {
+            return image.to_owned();
+        }
+
+        let name = reference.name.to_ascii_lowercase().replace(['/', ':'], ".");
+        format!("{prefix}{name}:{}", reference.version())
     }
 
     /// Returns [`Self::builds`] in the order of `depends_on`, because an image can be the base of

@@ -15,6 +15,7 @@ use peer_model::images;
 use peer_model::images::ImageRef;
 use peer_model::nodes::Availability;
 use peer_model::spec::{self, Mode};
+use peer_operations::{Selection, SnapshotScope};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -229,10 +230,14 @@ async fn stored_credentials(
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {
-    let view = dashboard
+    let snapshot = dashboard
         .agent
-        .query(move |core| core.query().service(id))
+        .select(SnapshotScope::SERVICES, Selection::service(id))
         .await?;
+    let view = snapshot
+        .services
+        .into_iter()
+        .find(|view| view.service.id == id);
     view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 

@@ -3,12 +3,19 @@
 //! The *dashboard token* is the secret in the link that `peer dashboard` prints, and permits
 //! everything. The *metrics token* permits only `/metrics`.
 
+use super::DashboardState;
+use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HOST};
-use peer_api::ApiError;
+use peer_api::{ApiError, ApiResult, ok};
 use peer_identity::token::same_secret;
+use peer_model::trust::access::ClientRole;
+use peer_model::trust::grant::Grant;
+use peer_operations::agent_handle::{current_actor, current_grant};
+use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 /// Checks the bearer token of dashboard requests.
 pub struct Authorizer {
@@ -76,6 +83,20 @@ impl Authorizer {
         }
         Ok(true)
     }
+}
+
+/// Handles `GET /viewer`: returns the client's name, role and stacks. The role is `null` for a
+/// browser without the token, which may only watch.
+pub async fn viewer(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
+    dashboard.authorizer.authorize_read(&headers)?;
+
+    let has_token = dashboard.authorizer.require_token(&headers).is_ok();
+    let grant = current_grant().unwrap_or(Grant::of_role(ClientRole::Admin));
+    ok(&json!({
+        "name": current_actor().client,
+        "role": has_token.then_some(grant.role.as_str()),
+        "stacks": Vec::from_iter(grant.stacks.iter().map(ToString::to_string)),
+    }))
 }
 
 /// Returns the bearer token of a request.

@@ -6,6 +6,9 @@
 //! root on every node. Reads without a token never include a spec's environment, so they reveal no
 //! secrets. `/metrics` also accepts the cluster's metrics token, which grants nothing else.
 //!
+//! The API serves the same routes to its own clients, whose permissions it has checked. Those that
+//! are limited to some stacks see only these.
+//!
 //! On an address that is not loopback, or with an operator's certificate, the server uses TLS. A
 //! worker serves only `/metrics`.
 //!
@@ -43,6 +46,8 @@ use anyhow::Context;
 use auth::Authorizer;
 use axum::Router;
 use axum::extract::{Request, State};
+use axum::http::HeaderValue;
+use axum::http::header::AUTHORIZATION;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -85,6 +90,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct DashboardServer {
     /// The bound address.
     pub addr: SocketAddr,
+    /// The routes for the API's clients, which need no token.
+    pub routes_for_api: Router,
     token: String,
     uses_tls: bool,
 }
@@ -176,7 +183,13 @@ pub async fn serve(
         images,
     } = sources;
 
-    let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
+    let broadcaster = Broadcaster::start(
+        agent.clone(),
+        node_stats.clone(),
+        events,
+        None,
+        stop.clone(),
+    );
     let authorizer = Authorizer::new(addr, token.clone());
     let state = Arc::new(DashboardState {
         agent,
@@ -195,9 +208,17 @@ pub async fn serve(
 
     let uses_tls = !addr.ip().is_loopback() || tls.has_own_certificate();
     let tls = uses_tls.then_some(tls);
-    task::spawn(accept_connections(listener, routes(state), tls, stop));
+    let routes = routes(state);
+    task::spawn(accept_connections(listener, routes.clone(), tls, stop));
+
+    let bearer = HeaderValue::try_from(format!("Bearer {token}"))?;
+    let add_token = move |mut request: Request| {
+        request.headers_mut().insert(AUTHORIZATION, bearer.clone());
+        std::future::ready(request)
+    };
     Ok(DashboardServer {
         addr,
+        routes_for_api: routes.layer(middleware::map_request(add_token)),
         token,
         uses_tls,
     })
@@ -207,6 +228,7 @@ pub async fn serve(
 fn routes(state: Arc<DashboardState>) -> Router {
     assets::routes()
         .route("/stream", get(stream::serve))
+        .route("/viewer", get(auth::viewer))
         .route("/metrics", get(metrics::serve))
         .route("/actions", post(actions::perform))
         .route("/history/{service}", get(actions::history))

@@ -12,19 +12,10 @@ use std::sync::Arc;
 pub async fn list(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
 
-    let reading = dashboard.agent.query(|core| {
-        let query = core.query();
-        (
-            query.routes(),
-            query.host_certificates(),
-            query.certificates(),
-        )
-    });
-    let (routes, host_certificates, certificates) = reading.await?;
-
+    let https = dashboard.agent.https_snapshot().await?;
     ok(&json!({
-        "routes": render::https::routes(&routes, &host_certificates),
-        "certificates": render::https::certificates(&certificates),
+        "routes": render::https::routes(&https.routes, &https.host_certificates),
+        "certificates": render::https::certificates(&https.certificates),
     }))
 }
 
@@ -33,11 +24,10 @@ pub async fn list(State(dashboard): State<Arc<DashboardState>>, headers: HeaderM
 pub async fn dns(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
 
-    let reading = dashboard
-        .agent
-        .query(|core| (core.query().route_hosts(), core.query().nodes()));
-    let (modes, nodes) = reading.await?;
+    let routes = dashboard.agent.https_snapshot().await?.routes;
+    let nodes = dashboard.agent.query(|core| core.query().nodes()).await?;
 
-    let findings = check_dns(modes.into_keys().collect(), node_addresses(&nodes)).await;
+    let hosts = routes.into_iter().map(|view| view.route.host).collect();
+    let findings = check_dns(hosts, node_addresses(&nodes)).await;
     ok(&findings)
 }

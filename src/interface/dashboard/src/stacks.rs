@@ -5,6 +5,7 @@ use super::DashboardState;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use peer_api::{ApiResult, ok};
+use peer_operations::agent_handle::current_grant;
 use serde_json::json;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use std::sync::Arc;
 pub async fn list(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
 
-    ok(&dashboard.agent.query(|core| core.query().stacks()).await?)
+    ok(&dashboard.agent.visible_stacks().await?)
 }
 
 /// Handles `GET /stacks/NAME`: returns the stack, or `null`, and its releases, oldest first.
@@ -22,6 +23,9 @@ pub async fn inspect(
     Path(name): Path<String>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
+    if current_grant().is_some_and(|grant| !grant.covers(Some(&name))) {
+        return ok(&json!({"stack": null, "releases": []}));
+    }
 
     let reading = dashboard
         .agent

@@ -2,7 +2,8 @@
 //!
 //! Each client receives a full snapshot, followed by diffs and cluster events. Two tasks poll for
 //! all clients, and only while one is connected. One polls the *core*, which is the agent's state
-//! machine, for changes. The other polls the nodes for their CPU and memory usage.
+//! machine, for changes. The other polls the nodes for their CPU and memory usage. A client
+//! that is limited to some stacks gets two tasks of its own.
 
 use super::DashboardState;
 use super::snapshot::DashboardSnapshot;
@@ -15,11 +16,13 @@ use futures_util::stream::{self, Stream, StreamExt};
 use peer_api::events::{EventBatch, EventLog};
 use peer_api::{ApiError, ApiResult};
 use peer_core::io::RequestError;
+use peer_core::permissions::Territory;
 use peer_core::view::RunSummary;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::nodes::Liveness;
-use peer_operations::agent_handle::AgentHandle;
+use peer_model::trust::grant::Grant;
+use peer_operations::agent_handle::{AgentHandle, current_grant};
 use peer_operations::{Selection, Snapshot, SnapshotScope};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,6 +61,8 @@ pub struct Broadcaster {
     agent: AgentHandle,
     node_stats: NodeStats,
     events: EventLog,
+    /// The rights of the only client, if it is limited to some stacks.
+    limits: Option<Grant>,
     state: Arc<Mutex<PollState>>,
     /// The results of the latest usage poll.
     usage: Arc<parking_lot::Mutex<BTreeMap<NodeId, Usage>>>,
@@ -122,6 +127,14 @@ impl CoreChanges {
             snapshot,
         })
     }
+
+    /// Removes what the client of `territory` may not see.
+    fn restrict(&mut self, territory: &Territory) {
+        self.snapshot.restrict(territory);
+        if let ChangeExtent::Everything { runs } = &mut self.extent {
+            runs.retain(|summary| territory.sees_service(&summary.name));
+        }
+    }
 }
 
 impl Broadcaster {
@@ -130,6 +143,7 @@ impl Broadcaster {
         agent: AgentHandle,
         node_stats: NodeStats,
         events: EventLog,
+        limits: Option<Grant>,
         stop: CancellationToken,
     ) -> Self {
         let changes = broadcast::Sender::new(MAX_QUEUED_DIFFS);
@@ -137,6 +151,7 @@ impl Broadcaster {
             agent,
             node_stats,
             events,
+            limits,
             state: Arc::default(),
             usage: Arc::default(),
             client_connected: Arc::default(),
@@ -219,7 +234,14 @@ impl Broadcaster {
         let last = state
             .change_count
             .filter(|_| state.polls < FULL_REFRESH_POLLS);
-        let polled = self.agent.query(move |core| CoreChanges::since(core, last));
+        let limits = self.limits.clone();
+        let polled = self.agent.query(move |core| {
+            let mut changes = CoreChanges::since(core, last)?;
+            if let Some(grant) = limits {
+                changes.restrict(&core.query().territory(grant));
+            }
+            Some(changes)
+        });
         let Some(changes) = polled.await? else {
             return Ok(());
         };
@@ -263,15 +285,18 @@ impl Broadcaster {
         let stop = self.stop.clone();
 
         let mut listener = self.events.listen_from_last(INITIAL_EVENTS);
-        let past_events = events_message(&listener.take());
+        let past_events = events_message(&listener.take(), self.limits.as_ref());
         let first = stream::iter([event("snapshot", &snapshot), past_events]);
 
-        let new_events = stream::unfold(listener, |mut listener| async move {
-            // Wait briefly to batch events, because each batch costs one write per client.
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let batch = listener.next().await;
-            Some((events_message(&batch), listener))
-        });
+        let new_events = stream::unfold(
+            (listener, self.limits.clone()),
+            |(mut listener, limits)| async move {
+                // Wait briefly to batch events, because each batch costs one write per client.
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let batch = listener.next().await;
+                Some((events_message(&batch, limits.as_ref()), (listener, limits)))
+            },
+        );
 
         let diffs = stream::unfold((self, changes), |(broadcaster, mut changes)| async move {
             match changes.recv().await {
@@ -292,11 +317,10 @@ impl Broadcaster {
 }
 
 /// Encodes a batch as a JSON array of Docker messages.
-fn events_message(batch: &EventBatch) -> Event {
-    event(
-        "events",
-        &serde_json::json!(batch.messages(|_| true)).to_string(),
-    )
+fn events_message(batch: &EventBatch, limits: Option<&Grant>) -> Event {
+    let messages =
+        batch.messages(|it| limits.is_none_or(|grant| it.cluster_event.is_visible_to(grant)));
+    event("events", &serde_json::json!(messages).to_string())
 }
 
 fn event(name: &str, data: &str) -> Event {
@@ -323,7 +347,24 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         ));
     }
 
-    let stream = dashboard.broadcaster.clone().stream().await?;
+    let shared = dashboard.broadcaster.clone();
+    let stop = shared.stop.child_token();
+    let broadcaster = match current_grant().filter(Grant::is_limited) {
+        None => shared,
+        limits => Broadcaster::start(
+            shared.agent,
+            shared.node_stats,
+            shared.events,
+            limits,
+            stop.clone(),
+        ),
+    };
+
+    // The tasks of a limited client end with its stream.
+    let stop_on_drop = stop.drop_guard();
+    let stream = broadcaster.stream().await?.inspect(move |_| {
+        let _keep = &stop_on_drop;
+    });
     Ok(Sse::new(stream)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
         .into_response())

@@ -5,7 +5,7 @@
 //! bind the port and capture the token from an open tab.
 
 use crate::{AgentConfig, DashboardChoice, api_tls};
-use peer_api::DashboardLink;
+use peer_api::Dashboard;
 use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
@@ -81,16 +81,18 @@ pub(super) async fn serve(
     Ok(Some(dashboard))
 }
 
-/// Returns the function that gives the dashboard's link for the node's current address.
-pub(super) fn link(
+/// Returns the dashboard for the API. Its link has the node's current address.
+pub(super) fn for_api(
     server: DashboardServer,
     initial: SocketAddr,
     agent: AgentHandle,
-) -> DashboardLink {
-    Arc::new(move || {
+) -> Dashboard {
+    let routes = server.routes_for_api.clone();
+    let link = Arc::new(move || {
         let changed = agent.condition().changed_address();
         server.link(changed.unwrap_or(initial.ip()))
-    })
+    });
+    Dashboard { link, routes }
 }
 
 /// Returns `None` if the file is missing or holds no address.

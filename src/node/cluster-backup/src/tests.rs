@@ -215,8 +215,8 @@ fn truncated_or_changed_file_is_rejected() {
 
 #[test]
 fn later_version_and_other_content_are_rejected_without_quoting_them() {
-    let later = br#"{"format":"peer backup","version":3,"backup":{"new":1}}"#;
-    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(3)));
+    let later = br#"{"format":"peer backup","version":4,"backup":{"new":1}}"#;
+    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(4)));
     for plaintext in [
         "s3cret",
         r#"{"format":"peer backup","version":1,"backup":"s3cret"}"#,

@@ -4,7 +4,9 @@
 
 use super::random::{self, RandomError};
 use peer_model::time::WallTime;
-use peer_model::trust::access::{KeyFingerprint, UnsealedApiCa, is_valid_client_name};
+use peer_model::trust::access::{
+    ClientIdentity, KeyFingerprint, UnsealedApiCa, is_valid_client_name,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber,
@@ -14,8 +16,10 @@ use std::time::Duration;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// Lifetime of client and server certificates.
-const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The longest lifetime of a client's certificate. The client's copy of the CA lasts no longer.
+pub const MAX_CLIENT_LIFETIME: Duration = CA_LIFETIME;
+/// Lifetime of a server's certificate, and the default for a client's.
+pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// How far a certificate's start is backdated, so that machines with slow clocks accept it.
 const BACKDATE: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 /// Upper bound on the current time, about the year 8000. Keeps date arithmetic from overflowing.
@@ -56,33 +60,22 @@ pub struct IssuedClient {
     pub expires: WallTime,
 }
 
-/// What a client presents in its certificate. It grants nothing unless the cluster lists the
-/// fingerprint under the name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientIdentity {
-    /// The subject's common name.
-    pub name: String,
-    /// The fingerprint of the key.
-    pub fingerprint: KeyFingerprint,
-}
+/// Reads what a client presents in a certificate in DER format. Returns `None` if it is malformed or
+/// has no valid client name. Does not verify the signature: an identity grants nothing unless the
+/// cluster lists it.
+pub fn client_identity(der: &[u8]) -> Option<ClientIdentity> {
+    let (_, cert) = X509Certificate::from_der(der).ok()?;
 
-impl ClientIdentity {
-    /// Reads a certificate in DER format. Returns `None` if it is malformed or has no valid client
-    /// name. Does not verify the signature.
-    pub fn from_cert(der: &[u8]) -> Option<Self> {
-        let (_, cert) = X509Certificate::from_der(der).ok()?;
-
-        let common_name = cert.subject().iter_common_name().next()?;
-        let name = common_name.as_str().ok()?;
-        if !is_valid_client_name(name) {
-            return None;
-        }
-
-        Some(Self {
-            name: name.to_owned(),
-            fingerprint: fingerprint(cert.public_key().raw),
-        })
+    let common_name = cert.subject().iter_common_name().next()?;
+    let name = common_name.as_str().ok()?;
+    if !is_valid_client_name(name) {
+        return None;
     }
+
+    Some(ClientIdentity {
+        name: name.to_owned(),
+        fingerprint: fingerprint(cert.public_key().raw),
+    })
 }
 
 fn fingerprint(public_key: &[u8]) -> KeyFingerprint {
@@ -124,10 +117,11 @@ pub fn new_ca(previous: Option<&UnsealedApiCa>, now: WallTime) -> Result<Unseale
 pub fn issue_client(
     ca: &UnsealedApiCa,
     name: &str,
+    lifetime: Duration,
     now: WallTime,
 ) -> Result<IssuedClient, CertError> {
     let key = new_key()?;
-    let params = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, now)?;
+    let params = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, lifetime, now)?;
     let cert = params.signed_by(&key, &issuer(ca)?)?;
 
     Ok(IssuedClient {
@@ -136,7 +130,7 @@ pub fn issue_client(
             key_pem: key.serialize_pem(),
         },
         fingerprint: fingerprint(&key.subject_public_key_info()),
-        expires: WallTime(now.0.saturating_add(LEAF_LIFETIME.as_secs() * 1_000)),
+        expires: now + lifetime,
     })
 }
 
@@ -149,7 +143,12 @@ pub fn issue_server(
 ) -> Result<CertifiedKey, CertError> {
     let key = new_key()?;
 
-    let mut params = leaf_params("peer agent", ExtendedKeyUsagePurpose::ServerAuth, now)?;
+    let mut params = leaf_params(
+        "peer agent",
+        ExtendedKeyUsagePurpose::ServerAuth,
+        LEAF_LIFETIME,
+        now,
+    )?;
     params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
 
     let chain_pem = match ca {
@@ -178,9 +177,10 @@ fn issuer(ca: &UnsealedApiCa) -> Result<Issuer<'static, KeyPair>, CertError> {
 fn leaf_params(
     name: &str,
     usage: ExtendedKeyUsagePurpose,
+    lifetime: Duration,
     now: WallTime,
 ) -> Result<CertificateParams, CertError> {
-    let mut params = base_params(name, LEAF_LIFETIME, now)?;
+    let mut params = base_params(name, lifetime, now)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![usage];
     params.use_authority_key_identifier_extension = true;
@@ -277,8 +277,8 @@ mod tests {
 
     #[test]
     fn client_certificate_yields_its_name_and_fingerprint() {
-        let issued = issue_client(&new_ca(None, NOW).unwrap(), "ann", NOW).unwrap();
-        let identity = ClientIdentity::from_cert(&der(&issued.certified.chain_pem)[0]);
+        let issued = issue_client(&new_ca(None, NOW).unwrap(), "ann", LEAF_LIFETIME, NOW).unwrap();
+        let identity = client_identity(&der(&issued.certified.chain_pem)[0]);
         assert_eq!(
             identity,
             Some(ClientIdentity {
@@ -291,7 +291,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn parsing_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
-            let _ = ClientIdentity::from_cert(&bytes);
+            let _ = client_identity(&bytes);
         }
     }
 }

@@ -10,6 +10,7 @@ use client::take_client_options;
 use parking_lot::Mutex;
 use peer_core::Core;
 use peer_core::io::{Event, Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_core::permissions::Territory;
 use peer_core::work::WorkKind;
 use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
@@ -22,8 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
 
 pub use client::{
-    ACTOR, ClientOptions, RELAY, client_options, current_actor, relaying_worker,
-    set_client_options, with_client_options,
+    ACTOR, ClientLimits, ClientOptions, LIMITS, RELAY, as_current_client, client_options,
+    current_actor, current_grant, current_limits, relaying_worker, set_client_options,
+    with_client_options,
 };
 
 /// Limits the queries whose results have not been received yet. The loop has its own thread, so it
@@ -155,6 +157,7 @@ impl AgentHandle {
     pub async fn request(&self, request: Request) -> Reply {
         let mut options = RequestOptions {
             actor: Some(current_actor()),
+            client: current_limits().map(|limits| limits.identity.clone()),
             ..RequestOptions::default()
         };
         if request.is_command() {
@@ -198,6 +201,14 @@ impl AgentHandle {
         query: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         self.try_changes(|core| query(core)).await
+    }
+
+    /// Returns what the current client's stacks have, unless that client has all rights.
+    pub async fn territory(&self) -> Result<Option<Territory>, RequestError> {
+        let Some(grant) = current_grant() else {
+            return Ok(None);
+        };
+        self.query(|core| Some(core.query().territory(grant))).await
     }
 
     /// Like [`Self::query`], for a query that makes changes and takes them back, such as a plan.

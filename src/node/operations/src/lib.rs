@@ -45,5 +45,5 @@ pub mod volumes;
 
 pub use agent_handle::AgentHandle;
 pub use error::OperationError;
-pub use snapshot::{Selection, ServiceFilter, Snapshot, SnapshotScope};
+pub use snapshot::{HttpsSnapshot, Selection, ServiceFilter, Snapshot, SnapshotScope};
 pub use upload::{Upload, discard_upload};

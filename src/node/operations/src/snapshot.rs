@@ -3,10 +3,12 @@
 //! The *core* is the agent's state machine. A volume's *binding* names the node with its data. A
 //! *condition* is a problem that the cluster reports to operators.
 
+mod https;
+mod restriction;
 mod selection;
 
-use crate::agent_handle::{AgentHandle, relaying_worker};
-use peer_api_types::{Condition, QueuedRequest};
+use crate::agent_handle::{AgentHandle, current_grant, relaying_worker};
+use peer_api_types::{Condition, QueuedRequest, StackStatus};
 use peer_core::Core;
 use peer_core::io::RequestError;
 use peer_core::view::{
@@ -15,9 +17,11 @@ use peer_core::view::{
 };
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::spec::{Protocol, PublishMode};
+use peer_model::trust::grant::Grant;
 use selection::Matches;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use https::HttpsSnapshot;
 pub use selection::{Selection, ServiceFilter};
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
@@ -263,12 +267,22 @@ impl Snapshot {
 }
 
 impl AgentHandle {
+    /// Returns the stacks that the current client may see.
+    pub async fn visible_stacks(&self) -> Result<Vec<StackStatus>, RequestError> {
+        let mut stacks = self.query(|core| core.query().stacks()).await?;
+        if let Some(grant) = current_grant() {
+            stacks.retain(|stack| grant.covers(Some(&stack.name)));
+        }
+        Ok(stacks)
+    }
+
     /// Returns a snapshot with the lists selected by `scope`.
     pub async fn snapshot(&self, scope: SnapshotScope) -> Result<Snapshot, RequestError> {
         self.select(scope, Selection::All).await
     }
 
-    /// Returns a snapshot whose lists contain at least the selected objects.
+    /// Returns a snapshot whose lists contain at least the selected objects, as far as the
+    /// current client may see them.
     pub async fn select(
         &self,
         scope: SnapshotScope,
@@ -285,8 +299,12 @@ impl AgentHandle {
             }
         }
 
+        let limited = current_grant().filter(Grant::is_limited);
         self.query(move |core| {
             let mut snapshot = Snapshot::capture_selection(core, scope, selection);
+            if let Some(grant) = limited {
+                snapshot.restrict(&core.query().territory(grant));
+            }
 
             if let Some(worker) = relay {
                 snapshot.cluster.node = worker;

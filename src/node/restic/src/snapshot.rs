@@ -1,6 +1,7 @@
 //! The file names and the tags of peer's snapshots.
 
 use peer_model::spec::Consistency;
+use peer_model::stacks::is_valid_stack_name;
 use peer_model::time::WallTime;
 use serde::Deserialize;
 
@@ -34,6 +35,8 @@ pub struct SnapshotLabels {
     pub is_scheduled: bool,
     /// When the backup started. The volumes of one backup have the same value.
     pub started: WallTime,
+    /// The stack that the volume belonged to. Its clients may restore the snapshot.
+    pub stack: Option<String>,
 }
 
 impl SnapshotLabels {
@@ -59,7 +62,13 @@ impl SnapshotLabels {
 
     /// Returns all tags, separated by commas.
     pub(crate) fn tags(&self) -> String {
-        format!("{},started={}", self.retention_tags(), self.started.0)
+        let tags = format!("{},started={}", self.retention_tags(), self.started.0);
+
+        // A label can have any value, and a comma would start another tag.
+        match self.stack.as_deref().filter(|it| is_valid_stack_name(it)) {
+            Some(stack) => format!("{tags},stack={stack}"),
+            None => tags,
+        }
     }
 }
 
@@ -117,6 +126,7 @@ impl Snapshot {
             series: WallTime(listed.tag("series")?.parse().ok()?),
             is_scheduled: listed.tag("scheduled")?.parse().ok()?,
             started: WallTime(listed.tag("started")?.parse().ok()?),
+            stack: listed.tag("stack").map(str::to_owned),
         };
         Some(Self {
             id: listed.id,

@@ -241,6 +241,9 @@ string_enum! {
         /// address in `--publish-addr`, or Docker has switched to its nftables backend under a
         /// running agent. Severity: error.
         PortBlocked = "port-blocked",
+        /// A node cannot open the port that `peer cluster settings --api` has selected for the
+        /// API. Severity: error.
+        ApiPortBlocked = "api-port-blocked",
         /// A node cannot open the HTTP port or the HTTPS port of the routes. Severity: error.
         EdgePortBlocked = "edge-port-blocked",
         /// In the last `redirect_loop::MEMORY`, a route got requests from a proxy that ends TLS and

@@ -47,4 +47,9 @@ pub struct AuditEntry {
     pub object: String,
     /// The number of the revision that a service was set to.
     pub revision: Option<u16>,
+    /// The stack that the object belonged to. Clients that are limited to it may read the entry.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 5, if it is set.
+    #[serde(skip)]
+    pub stack: Option<String>,
 }

@@ -23,6 +23,7 @@ use crate::services::Service;
 use crate::services::rebalance::RebalancePolicy;
 use crate::stacks::{Release, Stack};
 use crate::time::WallTime;
+use crate::trust::grant::Grant;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -196,6 +197,9 @@ pub struct BackupRelease {
     pub release: Release,
     /// Its manifest as JSON, or an empty string if it has none.
     pub manifest: String,
+    /// The release's [grant](Release::grant), which its own encoding lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<Grant>,
 }
 
 /// The settings of a node of the cluster that a backup was made from.

@@ -207,6 +207,13 @@ impl ObjectMetaError {
 }
 
 impl Object {
+    /// Returns the name of the stack that the object belongs to.
+    pub fn stack(&self) -> Option<&str> {
+        self.labels
+            .get(crate::spec::STACK_LABEL)
+            .map(String::as_str)
+    }
+
     /// Returns the id that clients see.
     pub fn public_id(&self) -> PublicId {
         self.id.public(self.created)

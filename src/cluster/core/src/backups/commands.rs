@@ -8,10 +8,12 @@ use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition};
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
+use crate::permissions::Subject;
 use operations::{edit_operation, enqueue, into_write, start_load, volume_job};
 use peer_model::backups::{Job, Repository, RepositoryRequest};
 use peer_model::record::Key;
 use peer_model::time::Now;
+use peer_model::trust::access::ClientRole;
 use repositories::{add, remove, schedule_cluster};
 
 /// Defines a command about a repository or its operations.
@@ -27,9 +29,18 @@ pub fn define(request: &RepositoryRequest) -> Definition<'_> {
         RepositoryRequest::StartLoad(_) => "volume.load-dump".into(),
         RepositoryRequest::Finish { .. } => Action::Unaudited,
     };
-    Definition::new(action, move |context| {
+    let definition = Definition::new(action, move |context| {
         validate(request.clone(), context.cluster, context.now)
-    })
+    });
+
+    let subject = match request {
+        RepositoryRequest::BackUpVolume { volume, .. } | RepositoryRequest::StartLoad(volume) => {
+            Subject::Volume(volume)
+        }
+        RepositoryRequest::Cancel(id) => Subject::Operation(*id),
+        _ => return definition,
+    };
+    definition.open_to(ClientRole::Deploy, [subject])
 }
 
 /// Returns the write that carries out a request.

@@ -60,6 +60,7 @@ impl Core {
             action: "cluster.restore".to_owned(),
             object: String::new(),
             revision: None,
+            stack: None,
         }
     }
 

@@ -24,10 +24,12 @@ use crate::command::definition::Definition;
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::io::{CanaryError, RequestError, ResourceKind};
+use crate::permissions::Subject;
 use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, Value};
 use peer_model::services::Service;
+use peer_model::trust::access::ClientRole;
 use peer_store::Store;
 
 /// Defines the promotion of a release.
@@ -40,6 +42,7 @@ pub fn define_promote(
     Definition::new("service.promote", move |context| {
         promote(id, change, step, full, &context.cluster.store)
     })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
 }
 
@@ -89,6 +92,7 @@ pub fn define_abort(id: ServiceId, change: Option<&str>) -> Definition<'_> {
     Definition::new("service.abort", move |context| {
         abort(id, change, &context.cluster.store)
     })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
 }
 

@@ -10,6 +10,7 @@ pub struct EventBuilder {
     action: &'static str,
     id: String,
     attributes: BTreeMap<&'static str, String>,
+    stack: Option<String>,
 }
 
 impl EventBuilder {
@@ -20,6 +21,7 @@ impl EventBuilder {
             action,
             id: id.to_string(),
             attributes: BTreeMap::new(),
+            stack: None,
         }
     }
 
@@ -53,6 +55,11 @@ impl EventBuilder {
         self
     }
 
+    /// Sets the stack that the object belongs to.
+    pub fn in_stack(self, stack: Option<String>) -> Self {
+        Self { stack, ..self }
+    }
+
     /// Completes the event with the time at which it was observed.
     pub fn build(self, at: WallTime) -> ClusterEvent {
         ClusterEvent {
@@ -61,6 +68,7 @@ impl EventBuilder {
             action: self.action,
             id: self.id,
             attributes: self.attributes,
+            stack: self.stack,
         }
     }
 }

@@ -27,6 +27,7 @@ pub(crate) use tracker::ChangeTracker;
 use peer_model::record::RevisionId;
 use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
+use peer_model::trust::grant::Grant;
 use std::collections::BTreeMap;
 
 /// A change in the cluster, as reported by `docker events` and the dashboard.
@@ -43,6 +44,16 @@ pub struct ClusterEvent {
     pub id: String,
     /// Details of the change. The keys are Docker's wherever Docker has an equivalent.
     pub attributes: BTreeMap<&'static str, String>,
+    /// The stack that the object belongs to.
+    pub stack: Option<String>,
+}
+
+impl ClusterEvent {
+    /// Returns true if a client with `grant` may receive the event.
+    pub fn is_visible_to(&self, grant: &Grant) -> bool {
+        let is_public = matches!(self.kind, ClusterEventKind::Node | ClusterEventKind::Lease);
+        is_public || grant.covers(self.stack.as_deref())
+    }
 }
 
 /// The type of object that a [`ClusterEvent`] is about.

@@ -29,6 +29,7 @@ use super::early::{EarlyEvent, EarlyEvents, is_rollout_early};
 use super::jobs::RunSnapshots;
 use super::{ClusterEvent, StartTime};
 use crate::cluster::{ClusterState, StoreExt};
+use crate::permissions::ownership::stack_of_record;
 use nodes::NodeSnapshot;
 use objects::{ObjectSnapshot, client_events};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
@@ -72,6 +73,8 @@ pub struct EventRecorder {
     runs: RunSnapshots,
     tasks: BTreeMap<TaskId, TaskSnapshot>,
     objects: BTreeMap<(ObjectKind, ObjectId), ObjectSnapshot>,
+    /// The stack of each record that has events, for the event of its removal.
+    stacks: BTreeMap<Key, String>,
 
     /// The term of the voter set record that the previous generation persisted.
     boot_term: Term,
@@ -107,6 +110,7 @@ impl EventRecorder {
             runs: RunSnapshots::default(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
+            stacks: BTreeMap::new(),
             boot_term: voter_set.map_or(Term::ZERO, |record| record.stamp.term),
             leader_known: false,
             leader: None,
@@ -178,6 +182,8 @@ impl EventRecorder {
 
         // This also updates the snapshot, so it is needed for old records too.
         let events = self.events_of_record(cluster, key);
+        let stack = self.update_stack(cluster, key);
+        let events = Vec::from_iter(events.into_iter().map(|it| it.in_stack(stack.clone())));
 
         let record = cluster.store.record(key);
         if record.is_some_and(|record| self.is_history(record)) {
@@ -196,6 +202,32 @@ impl EventRecorder {
             self.early_events.push(service, early, now.mono);
         }
         Vec::new()
+    }
+
+    /// Returns the stack of a changed record, or the one that it had before its removal.
+    fn update_stack(&mut self, cluster: &ClusterState, key: &Key) -> Option<String> {
+        // The events of these records are those of their task or service.
+        let key = match *key {
+            Key::Task(id) | Key::TaskStatus(id) => Key::Task(id),
+            Key::Object(..) => key.clone(),
+            Key::Service(id)
+            | Key::Revision(id, _)
+            | Key::Rollout(id)
+            | Key::CanaryReport(id, _)
+            | Key::JobRuns(id, _) => Key::Service(id),
+            _ => return None,
+        };
+
+        let earlier = self.stacks.remove(&key);
+        if cluster.store.get(&key).is_none() {
+            return earlier;
+        }
+
+        // A task can outlive its revision, which names its stack.
+        let is_task = matches!(key, Key::Task(_));
+        let stack = stack_of_record(&key, cluster).or(earlier.filter(|_| is_task))?;
+        self.stacks.insert(key, stack.clone());
+        Some(stack)
     }
 
     /// Returns the service whose next change must be reported before the events of a record. Call
@@ -232,7 +264,8 @@ impl EventRecorder {
         for EarlyEvent { mut event, task } in self.early_events.take(service) {
             if let Some(task) = task.and_then(|id| cluster.store.task(id)) {
                 let snapshot = TaskSnapshot::of(cluster, task, None);
-                event = with_service_attributes(event, cluster, &snapshot);
+                let stack = self.update_stack(cluster, &Key::Task(task.id));
+                event = with_service_attributes(event, cluster, &snapshot).in_stack(stack);
             }
             events.push(event);
         }
@@ -298,6 +331,7 @@ impl EventRecorder {
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
             | Key::ApiCa
+            | Key::ApiPort
             | Key::AcmeSettings
             | Key::AcmeState
             | Key::KeyGenerations

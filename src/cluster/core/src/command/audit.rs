@@ -9,6 +9,7 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::command::definition::{Context, Definition};
 use crate::command::write::ValidatedWrite;
+use crate::permissions::ownership::{stack_of_slot, stack_of_volume, stack_of_write};
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Term, Value, WriteId};
@@ -16,6 +17,40 @@ use peer_model::time::Now;
 
 /// The maximum length of a name in an entry.
 const MAX_NAME_CHARS: usize = 256;
+
+/// The object of an access, which changes nothing.
+#[derive(Clone, Copy)]
+pub enum Accessed<'a> {
+    Cluster,
+    Volume(&'a str),
+    /// The container in a slot such as `web.1`. `detail` is a program, a path or a port, or empty.
+    Container {
+        slot: &'a str,
+        detail: &'a str,
+    },
+}
+
+impl Accessed<'_> {
+    fn name(self) -> String {
+        match self {
+            Self::Cluster => String::new(),
+            Self::Volume(name)
+            | Self::Container {
+                slot: name,
+                detail: "",
+            } => name.to_owned(),
+            Self::Container { slot, detail } => format!("{slot}:{detail}"),
+        }
+    }
+
+    fn stack(self, cluster: &ClusterState) -> Option<String> {
+        match self {
+            Self::Cluster => None,
+            Self::Volume(name) => stack_of_volume(name, cluster),
+            Self::Container { slot, .. } => stack_of_slot(slot, cluster),
+        }
+    }
+}
 
 /// The part of an audit entry that is known before the request is validated.
 pub struct AuditDraft {
@@ -71,6 +106,7 @@ impl AuditDraft {
         };
         let entry = AuditEntry {
             revision,
+            stack: stack_of_write(write, cluster),
             ..self.into_entry(id, &object_name(write, cluster), cluster, now)
         };
         write
@@ -79,12 +115,15 @@ impl AuditDraft {
     }
 
     /// Writes the entry of a request that this node serves without the leader.
-    pub fn record_access(self, object: &str, cluster: &mut ClusterState, now: Now) {
+    pub fn record_access(self, object: Accessed<'_>, cluster: &mut ClusterState, now: Now) {
         let id = WriteId {
             hlc: cluster.store.next_timestamp(now),
             author: cluster.me(),
         };
-        let entry = self.into_entry(id, object, cluster, now);
+        let entry = AuditEntry {
+            stack: object.stack(cluster),
+            ..self.into_entry(id, &object.name(), cluster, now)
+        };
 
         let change = (Key::AccessAudit(id), Some(Value::AccessAudit(entry)));
         cluster.store.write(vec![change], Term::ZERO, now);
@@ -99,6 +138,7 @@ impl AuditDraft {
             action: self.action,
             object: printable(object),
             revision: None,
+            stack: None,
         }
     }
 }

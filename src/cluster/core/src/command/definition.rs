@@ -4,17 +4,21 @@
 //! A feature's `commands` module has one `define_*` function for each of its commands.
 //! [`crate::requests::dispatch`] maps a request to that function.
 //!
-//! Invariant: the defaults permit the least. A worker (a node that may only run tasks) may not send
-//! the command, and it can be neither queued nor a part of a batch.
+//! Invariant: the defaults permit the least. Only an administrator may request the command, a worker
+//! (a node that may only run tasks) may not send it, and it can be neither queued nor a part of a
+//! batch.
 
 use super::pins::PinTarget;
 use super::write::ValidatedWrite;
 use crate::cluster::{Changes, ClusterState};
 use crate::io::RequestError;
+use crate::permissions::{Rule, Subject};
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;
 use peer_model::time::Now;
+use peer_model::trust::access::ClientRole;
+use peer_model::trust::grant::Grant;
 use std::collections::BTreeSet;
 
 /// The validation and the properties of one command. It borrows the request's fields.
@@ -24,6 +28,7 @@ pub struct Definition<'a> {
     /// Replaces the client in the audit entry.
     pub(crate) actor: Option<Actor>,
     pub(crate) sender: Sender,
+    pub(crate) rule: Rule<'a>,
     pub(crate) pins: Vec<PinTarget>,
     /// `None` if the command cannot be queued.
     pub(crate) queue_subject: Option<SubjectFinder<'a>>,
@@ -47,6 +52,8 @@ pub struct Context<'a> {
     pub origin: NodeId,
     /// The client. `None` if the request gets no audit entry.
     pub actor: Option<&'a Actor>,
+    /// The client's rights. `None` for an administrator, and for the agent itself.
+    pub grant: Option<&'a Grant>,
     pub now: Now,
 }
 
@@ -98,6 +105,10 @@ impl<'a> Definition<'a> {
             action: action.into(),
             actor: None,
             sender: Sender::FullNode,
+            rule: Rule {
+                role: ClientRole::Admin,
+                subjects: Vec::new(),
+            },
             pins: Vec::new(),
             queue_subject: None,
             reply_kind: ReplyKind::Other,
@@ -110,6 +121,19 @@ impl<'a> Definition<'a> {
     /// Names `actor` in the audit entry instead of the API's client.
     pub fn audited_as(mut self, actor: Actor) -> Self {
         self.actor = Some(actor);
+        self
+    }
+
+    /// Lets a client with `role` request the command, if all `subjects` are [its own](Rule).
+    pub fn open_to(
+        mut self,
+        role: ClientRole,
+        subjects: impl IntoIterator<Item = Subject<'a>>,
+    ) -> Self {
+        self.rule = Rule {
+            role,
+            subjects: subjects.into_iter().collect(),
+        };
         self
     }
 

@@ -110,6 +110,7 @@ mod tests {
     use crate::io::Request;
     use crate::ticket::Fingerprint;
     use peer_model::audit::Actor;
+    use peer_model::trust::access::ClientIdentity;
 
     #[test]
     fn command_with_pins_matches_golden_bytes() {
@@ -138,10 +139,23 @@ mod tests {
                 content: Some([5; 16]),
             }),
             pins: pins.into(),
+            client: None,
+        };
+
+        let client = ClientIdentity {
+            name: "ci".to_owned(),
+            fingerprint: [6; 32],
         };
 
         peer_golden::check("command.txt", |golden| {
-            golden.round_trip("Command", &command);
+            let limited = Command {
+                client: Some(client.clone()),
+                ..golden.round_trip("Command", &command)
+            };
+
+            golden.bytes("Command-with-client", &limited.encode());
+            let decoded = Command::decode(&limited.encode(), 1_000).unwrap();
+            assert_eq!(decoded.client, Some(client));
         });
     }
 }

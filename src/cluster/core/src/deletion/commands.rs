@@ -5,12 +5,14 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition, Sender};
 use crate::command::write::ValidatedWrite;
 use crate::io::{DeletionError, RequestError};
+use crate::permissions::Subject;
 use crate::volumes::commands::{check_not_held, release};
 use peer_model::backups::Target;
 use peer_model::deletion::{Data, Deletion, DeletionRequest};
 use peer_model::ids::NodeId;
 use peer_model::record::{Hlc, Key};
 use peer_model::time::Now;
+use peer_model::trust::access::ClientRole;
 use peer_model::volumes::is_valid_volume_name;
 use peer_model::volumes::names::directory_of;
 use peer_store::Store;
@@ -32,7 +34,8 @@ pub fn define(request: &DeletionRequest) -> Definition<'_> {
     match request {
         DeletionRequest::DeleteVolume(name) => Definition::new("volume.remove", move |context| {
             delete_volume(name, context.cluster, context.now)
-        }),
+        })
+        .open_to(ClientRole::Deploy, [Subject::Volume(name)]),
         DeletionRequest::Confirm(id) => Definition::new(Action::Unaudited, move |context| {
             Ok(confirm(*id, context.origin, &context.cluster.store))
         })

@@ -5,12 +5,14 @@ use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
+use crate::permissions::Subject;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{ImageVersion, PushedImage};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::services::Service;
 use peer_model::spec::ServiceSpec;
 use peer_model::time::WallTime;
+use peer_model::trust::access::ClientRole;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -35,6 +37,7 @@ pub fn define_push<'a>(name: &'a str, version: &'a ImageVersion) -> Definition<'
         let now = context.now.wall;
         Ok(push(name.to_owned(), version.clone(), context.cluster, now))
     })
+    .open_to(ClientRole::Deploy, [Subject::Image(name)])
 }
 
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
@@ -96,6 +99,7 @@ pub fn define_remove(name: &str) -> Definition<'_> {
     Definition::new("image.remove", move |context| {
         remove(name.to_owned(), context.cluster)
     })
+    .open_to(ClientRole::Deploy, [Subject::Image(name)])
 }
 
 /// Removes a name, unless a service needs it.

@@ -13,6 +13,7 @@ use peer_model::ids::NodeId;
 use peer_model::networks::Attachments;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::trust::PublicKey;
+use peer_model::trust::access::ClientIdentity;
 use peer_model::volumes::standby::{StandbyReport, StandbySupport};
 use std::net::SocketAddr;
 
@@ -123,6 +124,8 @@ pub enum Event {
 pub struct RequestOptions {
     /// The client that the audit log names. Without one, the request gets no entry.
     pub actor: Option<Actor>,
+    /// The client whose certificate limits the request. `None` for an administrator.
+    pub client: Option<ClientIdentity>,
     /// The client's id for the command. Without one, the core generates it.
     pub ticket: Option<Ticket>,
     /// Identifies the client's request. Without one, any request with the ticket is a retry.

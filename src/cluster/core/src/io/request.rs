@@ -19,7 +19,7 @@ use peer_model::services::rebalance::{Moves, RebalancePolicy};
 use peer_model::spec::OneOff;
 use peer_model::stacks::StackRequest;
 use peer_model::time::WallTime;
-use peer_model::trust::access::{ClientCertificate, UnsealedApiCa};
+use peer_model::trust::access::{ClientCertificate, Credential, UnsealedApiCa};
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::volumes::HoldPurpose;
 use peer_model::wire::envelope::{RawKey, RawValue};
@@ -365,6 +365,15 @@ pub enum Request {
         /// The change.
         change: peer_model::volumes::standby::StandbyChange,
     },
+    /// Like [`Self::AddClientCertificate`], for any grant.
+    AddCredential {
+        /// The client's name.
+        name: String,
+        /// The certificate to accept, and its rights.
+        credential: Box<Credential>,
+    },
+    /// Makes every node serve the TCP API on this port, or on none.
+    SetApiPort(Option<u16>),
 }
 
 impl From<StackRequest> for Request {

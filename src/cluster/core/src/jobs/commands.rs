@@ -8,12 +8,15 @@ use crate::command::definition::{Action, Definition};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
+use crate::permissions::Subject;
 use crate::services::commands::ServiceValidator;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};
 use peer_model::services::Service;
 use peer_model::spec::{OneOff, ServiceSpec};
 use peer_model::time::WallTime;
+use peer_model::trust::access::ClientRole;
+use peer_model::trust::grant::Grant;
 use peer_store::Store;
 use std::time::Duration;
 
@@ -28,6 +31,7 @@ pub fn define_run_command(
         let mut validator = ServiceValidator::new(context.cluster);
         validator.run_command(id, command, timeout, is_detached, context.now)
     })
+    .open_to(ClientRole::Debug, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
 }
 
@@ -36,6 +40,7 @@ pub fn define_trigger(id: ServiceId) -> Definition<'static> {
     Definition::new("service.trigger", move |context| {
         trigger(id, context.cluster, context.now.wall)
     })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
 }
 
@@ -79,6 +84,7 @@ pub fn define_signal(id: ServiceId, run_signal: RunSignal) -> Definition<'static
     Definition::new(Action::Unaudited, move |context| {
         signal(id, run_signal, &context.cluster.store)
     })
+    .open_to(ClientRole::Debug, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
 }
 
@@ -102,9 +108,27 @@ fn signal(id: ServiceId, signal: RunSignal, store: &Store) -> Result<ValidatedWr
 /// Defines the cancellation of a run.
 pub fn define_cancel(id: ServiceId, number: u64) -> Definition<'static> {
     Definition::new("service.cancel", move |context| {
-        cancel(id, number, &context.cluster.store, context.now.wall)
+        let store = &context.cluster.store;
+        check_may_cancel(id, context.grant, store)?;
+        cancel(id, number, store, context.now.wall)
     })
+    .open_to(ClientRole::Debug, [Subject::Service(id)])
     .pinned_to([PinTarget::Service(id)])
+}
+
+/// Fails if a client that may only debug would stop anything but a one-off command.
+fn check_may_cancel(
+    id: ServiceId,
+    grant: Option<&Grant>,
+    store: &Store,
+) -> Result<(), RequestError> {
+    let may_deploy = grant.is_none_or(|grant| grant.role.includes(ClientRole::Deploy));
+    if may_deploy || store.job_runs(find(id, store)?).is_some_and(is_command) {
+        return Ok(());
+    }
+
+    let reason = "the role debug may cancel only one-off commands";
+    Err(RequestError::forbidden(reason.to_owned()))
 }
 
 /// Validates the cancellation of a job's active run. The leader then stops its tasks.

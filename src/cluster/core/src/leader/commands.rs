@@ -25,7 +25,6 @@ use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;
 use peer_model::record::{Key, Term};
 use peer_model::time::{MonoTime, Now};
-use peer_model::wire::codec;
 use std::time::Duration;
 
 /// How long a voter may take to leave the voter set. The node that accepted the request waits twice
@@ -118,7 +117,7 @@ impl CommandDecider {
         let id = next.id;
         let origin = next.origin;
         // A command that cannot be decoded is refused, so that it does not block the later ones.
-        let Ok(command) = codec::decode::<Command>(&next.bytes, MAX_ENTRY_BYTES) else {
+        let Ok(command) = Command::decode(&next.bytes, MAX_ENTRY_BYTES) else {
             let refusal = Err(RequestError::UnknownRequest);
             let is_confidential = false;
             decide(refusal, is_confidential, None, term, cluster, now);

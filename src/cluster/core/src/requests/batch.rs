@@ -70,9 +70,11 @@ fn validate_parts(
             earlier: &total.changes,
             origin: context.origin,
             actor: context.actor,
+            grant: None,
             now: context.now,
         };
-        let write = to_write(definition, part_context)?;
+        // Only an administrator may send a batch.
+        let write = to_write(definition, None, part_context)?;
 
         for (_, value) in &write.changes {
             if let Some(Value::ClusterKey(key)) = value {

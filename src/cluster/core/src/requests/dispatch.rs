@@ -4,6 +4,7 @@ use super::batch;
 use crate::alerts::commands as alerts;
 use crate::backups::commands as backups;
 use crate::canary::commands as canary;
+use crate::command::audit::Accessed;
 use crate::command::definition::{Action, Definition, Sender};
 use crate::command::write::ValidatedWrite;
 use crate::https::commands::{acme_reports, certificates, routes};
@@ -18,6 +19,7 @@ use crate::trust::commands::{access, admission};
 use crate::volumes::commands as volumes;
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Value};
+use peer_model::trust::access::ClientRole;
 use peer_model::wire::envelope::{RawKey, RawValue};
 
 /// The way in which a request is carried out.
@@ -40,10 +42,10 @@ pub enum LocalWrite<'a> {
     Abandon,
     /// Removes a request from this node's queue.
     RemoveQueued(CommandId),
-    /// Adds an access to the audit log. `object` is empty if the access concerns the whole cluster.
+    /// Adds an access to the audit log.
     Access {
         action: &'static str,
-        object: String,
+        object: Accessed<'a>,
     },
     /// Writes or deletes a gossip record of a later release, for tests.
     Unknown {
@@ -62,6 +64,16 @@ impl<'a> Route<'a> {
         }
     }
 
+    /// Returns false if the accepting node refuses the request for every client but an
+    /// administrator. The leader checks a command, and the API an access that it records.
+    pub fn is_open_to_every_role(&self) -> bool {
+        match self {
+            Self::Barrier(_) | Self::Command(_) => true,
+            Self::Local(LocalWrite::Access { object, .. }) => !matches!(object, Accessed::Cluster),
+            Self::Stop | Self::Recovery | Self::Local(_) => false,
+        }
+    }
+
     /// Returns the definition if the request is a command.
     pub fn into_command(self) -> Option<Definition<'a>> {
         match self {
@@ -75,6 +87,15 @@ impl Request {
     /// Returns true if the leader decides this request.
     pub fn is_command(&self) -> bool {
         matches!(route(self), Route::Command(_))
+    }
+
+    /// Returns the least role with which a client may send this request.
+    pub fn least_role(&self) -> ClientRole {
+        match route(self) {
+            Route::Command(definition) => definition.rule.role,
+            route if route.is_open_to_every_role() => ClientRole::Read,
+            _ => ClientRole::Admin,
+        }
     }
 }
 
@@ -181,8 +202,12 @@ pub fn route(request: &Request) -> Route<'_> {
 
         // Access to the API and to the nodes' keys.
         Request::AddClientCertificate { name, certificate } => {
-            access::define_add_certificate(name, *certificate)
+            access::define_add_credential(name, (*certificate).into())
         }
+        Request::AddCredential { name, credential } => {
+            access::define_add_credential(name, credential.as_ref().clone())
+        }
+        Request::SetApiPort(port) => access::define_set_api_port(*port),
         Request::RevokeClient { name } => access::define_revoke(name),
         Request::SetApiCa { replaces, ca } => access::define_set_ca(replaces.as_deref(), ca),
         Request::SetUnlockKey(key) => access::define_set_unlock_key(key.as_ref()),
@@ -227,15 +252,15 @@ pub fn route(request: &Request) -> Route<'_> {
         Request::Recover => return Route::Recovery,
         Request::Abandon => return Route::Local(LocalWrite::Abandon),
         Request::RemoveQueued(command) => return Route::Local(LocalWrite::RemoveQueued(*command)),
-        Request::RecordBackup => return audited_access("cluster.backup", String::new()),
+        Request::RecordBackup => return audited_access("cluster.backup", Accessed::Cluster),
         Request::RecordSnapshotRead(volume) => {
-            return audited_access("volume.read-backup", volume.clone());
+            return audited_access("volume.read-backup", Accessed::Volume(volume));
         }
         Request::RecordContainerAccess {
             access,
             slot,
             detail,
-        } => return audited_access(access.action(), container_object(slot, detail)),
+        } => return audited_access(access.action(), Accessed::Container { slot, detail }),
         Request::WriteUnknown { key, value } => {
             let value = value.as_ref();
             return Route::Local(LocalWrite::Unknown { key, value });
@@ -247,6 +272,7 @@ pub fn route(request: &Request) -> Route<'_> {
 /// Defines the command that only uses up its ticket.
 fn define_withdraw() -> Definition<'static> {
     Definition::new(Action::Unaudited, |_| Err(RequestError::Withdrawn))
+        .open_to(ClientRole::Debug, [])
 }
 
 /// Defines the write of an ordered record of a later release, for tests.
@@ -263,15 +289,6 @@ fn define_write_unknown<'a>(key: &'a RawKey, value: Option<&'a RawValue>) -> Def
 }
 
 /// Returns the route of a request that only adds an access to the audit log.
-fn audited_access(action: &'static str, object: String) -> Route<'static> {
+fn audited_access<'a>(action: &'static str, object: Accessed<'a>) -> Route<'a> {
     Route::Local(LocalWrite::Access { action, object })
-}
-
-/// Returns the object in the audit entry of an access to a container.
-fn container_object(slot: &str, detail: &str) -> String {
-    if detail.is_empty() {
-        slot.to_owned()
-    } else {
-        format!("{slot}:{detail}")
-    }
 }

@@ -28,6 +28,7 @@ use crate::command::definition::{Context, Definition, Sender};
 use crate::command::versions;
 use crate::command::write::ValidatedWrite;
 use crate::io::{Request, RequestError};
+use crate::permissions::{self, Territory};
 use dispatch::route;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;
@@ -45,21 +46,29 @@ pub fn validate(
 
     // The origin comes first, so that a refusal reveals nothing to a worker.
     check_origin(route.sender(), origin, cluster)?;
-    for pin in &command.pins {
-        pin.check(&cluster.store)?;
-    }
+    let client = command.client.as_ref();
+    let grant = client.map(|client| permissions::grant_of(client, &cluster.store, now.wall));
+    let grant = grant.transpose()?;
 
     // The accepting node carries out all other requests by itself.
     let definition = route.into_command().ok_or(RequestError::UnknownRequest)?;
+    let territory = grant.map(|grant| Territory::new(grant, cluster));
+    if let Some(territory) = &territory {
+        definition.rule.check(territory, cluster)?;
+    }
+    for pin in &command.pins {
+        pin.check(&cluster.store)?;
+    }
 
     let context = Context {
         cluster,
         earlier: &Changes::new(),
         origin,
         actor: command.actor.as_ref(),
+        grant: territory.as_ref().map(Territory::grant),
         now,
     };
-    to_write(definition, context)
+    to_write(definition, territory.as_ref(), context)
 }
 
 /// Returns true if the stored reply to a request must be sealed.
@@ -75,14 +84,17 @@ pub fn is_worker_command(request: &Request) -> bool {
 }
 
 /// Runs the validation of a command or of a part of a batch, and then the checks that all writes
-/// share. Adds the audit entry.
+/// share. Adds the audit entry. `territory` is that of the client, unless it is an administrator.
 fn to_write(
     definition: Definition<'_>,
+    territory: Option<&Territory>,
     mut context: Context<'_>,
 ) -> Result<ValidatedWrite, RequestError> {
     let audit = AuditDraft::of_command(&definition, &context);
 
-    let mut write = (definition.validate)(&mut context)?;
+    let validated = (definition.validate)(&mut context);
+    let mut write =
+        permissions::check_write(validated, territory, context.cluster, context.now.wall)?;
     write.check_size()?;
     if !definition.skips_feature_gate {
         versions::require_features(&mut write.changes, context.cluster)?;

@@ -39,7 +39,6 @@ use peer_command_log::Outcome;
 use peer_model::ids::CommandId;
 use peer_model::limits::{COMMIT_TIMEOUT, DISK_TIMEOUT, READ_BARRIER_TIMEOUT};
 use peer_model::time::MonoTime;
-use peer_model::wire::codec;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -140,7 +139,7 @@ impl Submission {
             reply_kind
         };
 
-        let bytes = codec::encode(command);
+        let bytes = command.encode();
         entries::check_entry_size(&bytes)?;
         Ok(Self {
             ticket,

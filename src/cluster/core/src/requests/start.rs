@@ -33,6 +33,7 @@ impl Core {
     ) -> Result<(), RequestError> {
         let RequestOptions {
             actor,
+            client,
             ticket,
             fingerprint,
             queue,
@@ -40,6 +41,11 @@ impl Core {
         let route = route(&request);
         if let Err(error) = check_origin(route.sender(), self.cluster.me(), &self.cluster) {
             return Err(local_refusal(error, ticket));
+        }
+
+        if client.is_some() && !route.is_open_to_every_role() {
+            let reason = "this needs the role admin".to_owned();
+            return Err(local_refusal(RequestError::forbidden(reason), ticket));
         }
 
         match route {
@@ -66,6 +72,7 @@ impl Core {
                     // The definition borrows the request.
                     request: request.clone(),
                     actor,
+                    client,
                     fingerprint,
                     // The pins identify the existing objects that the request is meant for.
                     pins: Pin::all_of(&definition.pins, &self.cluster.store),
@@ -143,7 +150,7 @@ impl Core {
             LocalWrite::Access { action, object } => {
                 if let Some(actor) = actor {
                     let audit = AuditDraft::new(action.to_owned(), &actor);
-                    audit.record_access(&object, &mut self.cluster, now);
+                    audit.record_access(object, &mut self.cluster, now);
                 }
             }
             // Tests use this to imitate a record of a later release.

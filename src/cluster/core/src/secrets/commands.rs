@@ -22,6 +22,7 @@ use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::networks;
+use crate::permissions::Subject;
 use crate::services::commands::ServiceValidator;
 use crate::trust::sealing::object_context;
 use peer_model::ids::ObjectId;
@@ -30,6 +31,7 @@ use peer_model::limits;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::secrets::{Object, ObjectKind, parse_object_meta};
 use peer_model::time::{Now, WallTime};
+use peer_model::trust::access::ClientRole;
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -47,6 +49,7 @@ pub fn define_create<'a>(kind: ObjectKind, spec_json: &'a str, data: &'a [u8]) -
             context.now,
         )
     })
+    .open_to(ClientRole::Deploy, [Subject::ObjectSpec(kind, spec_json)])
     .queueable(move |cluster| new_subject(kind, spec_json, cluster))
 }
 
@@ -84,6 +87,12 @@ pub fn define_rotate<'a>(
             context.now,
         )
     })
+    .open_to(
+        ClientRole::Deploy,
+        old.iter()
+            .map(|id| Subject::Object(kind, *id))
+            .chain([Subject::ObjectSpec(kind, spec_json)]),
+    )
     .pinned_to(old.iter().map(|id| PinTarget::Object(kind, *id)))
     .queueable(move |cluster| {
         let mut subject = new_subject(kind, spec_json, cluster)?;
@@ -160,6 +169,7 @@ pub fn define_update(
         let store = &context.cluster.store;
         update(kind, id, version, spec_json.to_owned(), store, context.now)
     })
+    .open_to(ClientRole::Deploy, [Subject::Object(kind, id)])
     // A `version` detects a replacement too, so only an update without one needs the pin.
     .pinned_to(PinTarget::Object(kind, id).unless_versioned(version))
     .queueable(move |cluster| Ok(existing_subject(kind, id, &cluster.store)))
@@ -204,6 +214,7 @@ pub fn define_remove(
     Definition::new(action(kind, "remove"), move |context| {
         remove(kind, id, created, context.cluster)
     })
+    .open_to(ClientRole::Deploy, [Subject::Object(kind, id)])
     .queueable(move |cluster| Ok(existing_subject(kind, id, &cluster.store)))
 }
 

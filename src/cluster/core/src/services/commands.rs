@@ -41,6 +41,7 @@ use crate::https::commands::routes::certificate_warnings;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::jobs::commands::{check_unowned, schedule_changes};
 use crate::jobs::owned::HookAction;
+use crate::permissions::Subject;
 use crate::planning::node_infos;
 use crate::ports::private::absent_nodes_warning;
 use crate::ports::restrictions::Exposure;
@@ -56,6 +57,7 @@ use peer_model::record::{Hlc, Key, Value};
 use peer_model::services::{Restriction, Revision, Service};
 use peer_model::spec::{self, ServiceSpec, SpecError};
 use peer_model::time::{Now, WallTime};
+use peer_model::trust::access::ClientRole;
 use peer_model::trust::sealed::Sealed;
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
@@ -78,6 +80,7 @@ pub fn define_create<'a>(
             context.now.wall,
         )
     })
+    .open_to(ClientRole::Deploy, [Subject::Spec(spec_json)])
     .queueable(move |cluster| {
         let name = spec::parse(spec_json)?.name;
         let id = ServiceId::from_name(cluster.id, &name);
@@ -99,6 +102,10 @@ pub fn define_update<'a>(
         let mut validator = ServiceValidator::new(context.cluster);
         validator.update(id, version, spec_json.to_owned(), auth, None, context.now)
     })
+    .open_to(
+        ClientRole::Deploy,
+        [Subject::Service(id), Subject::Spec(spec_json)],
+    )
     .pinned_to(PinTarget::Service(id).unless_versioned(version))
     .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
     .with_reply(ReplyKind::Service)
@@ -113,6 +120,7 @@ pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'st
         let leftovers = crate::stacks::leftovers_of_service(id, context.cluster, context.now.wall);
         Ok(write.with(leftovers, Vec::new()))
     })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
     .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
 }
 

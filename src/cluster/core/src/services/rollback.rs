@@ -15,6 +15,7 @@ use crate::command::versions::require_features;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, RunError, Warning};
 use crate::jobs::commands::schedule_changes;
+use crate::permissions::Subject;
 use crate::ports::published::dynamic_ports;
 use crate::volumes::writers::check_writers;
 use peer_model::audit::Actor;
@@ -23,6 +24,7 @@ use peer_model::record::{Hlc, RevisionId};
 use peer_model::services::{Revision, Service};
 use peer_model::spec::ServiceSpec;
 use peer_model::time::Now;
+use peer_model::trust::access::ClientRole;
 use peer_orchestrator::RollbackRequest;
 use std::sync::Arc;
 
@@ -38,6 +40,7 @@ pub fn define_roll_back(
     Definition::new(ACTION, move |context| {
         ServiceValidator::new(context.cluster).roll_back(id, version, to, context.now)
     })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
     .pinned_to(PinTarget::Service(id).unless_versioned(version))
     .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
     .with_reply(ReplyKind::Service)

@@ -97,6 +97,7 @@ fn open_release(stored: &Release, cluster: &ClusterState) -> Result<BackupReleas
             ..stored.clone()
         },
         manifest: String::from_utf8_lossy(&manifest).into_owned(),
+        grant: stored.grant.clone(),
     })
 }
 
@@ -184,13 +185,17 @@ pub fn is_consistent(backup: &BackupStack) -> bool {
         return false;
     }
 
-    releases.iter().all(|BackupRelease { release, manifest }| {
-        release.stack == stack.name
-            && release.number <= stack.last_release
-            && !release.is_active()
-            && is_readable(&release.earlier_variables)
-            && (manifest.is_empty() || decode_manifest(manifest.as_bytes()).is_ok())
-    })
+    releases.iter().all(
+        |BackupRelease {
+             release, manifest, ..
+         }| {
+            release.stack == stack.name
+                && release.number <= stack.last_release
+                && !release.is_active()
+                && is_readable(&release.earlier_variables)
+                && (manifest.is_empty() || decode_manifest(manifest.as_bytes()).is_ok())
+        },
+    )
 }
 
 /// Returns the plaintext records of a stack that is restored at the time `now`.
@@ -208,7 +213,13 @@ pub fn restored_values(backup: BackupStack, now: WallTime) -> Vec<(Key, Value)> 
     let key = Key::Stack(stack.name.clone());
     let mut values = vec![(key, Value::Stack(Box::new(stack)))];
 
-    for BackupRelease { release, manifest } in releases {
+    for BackupRelease {
+        release,
+        manifest,
+        grant,
+    } in releases
+    {
+        let release = Release { grant, ..release };
         let parts = split_section(release.id, Section::Manifest, manifest.as_bytes());
         for PlainPart { id, bytes } in parts {
             let part = Part {

@@ -11,6 +11,7 @@ use crate::command::audit::printable;
 use crate::command::definition::{Action, Context, Definition};
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, StackError};
+use crate::permissions::Subject;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_STACK_FILES;
@@ -20,6 +21,8 @@ use peer_model::stacks::{
     Stack, StackAction, StackRequest, Submission, Variables, is_valid_stack_name,
 };
 use peer_model::time::{Now, WallTime};
+use peer_model::trust::access::ClientRole;
+use peer_model::trust::grant::Grant;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -53,7 +56,9 @@ pub fn define(request: &StackRequest) -> Definition<'_> {
             }
         }
     });
-    definition.confidential()
+    definition
+        .open_to(ClientRole::Deploy, [Subject::Stack(stack)])
+        .confidential()
 }
 
 fn audit_action(action: &StackAction) -> Action<'static> {
@@ -127,6 +132,8 @@ fn submit(
 pub(super) struct Submitter {
     pub client: Actor,
     pub origin: NodeId,
+    /// The client's rights, unless it is an administrator.
+    pub grant: Option<Grant>,
 }
 
 impl Submitter {
@@ -138,6 +145,7 @@ impl Submitter {
                 source: printable(&client.source),
             },
             origin: context.origin,
+            grant: context.grant.cloned(),
         }
     }
 }
@@ -185,6 +193,7 @@ impl Accepted {
             changes: Vec::new(),
             failures: Vec::new(),
             notes: Vec::new(),
+            grant: submitter.grant,
         };
         Self { stack, release }
     }
@@ -309,7 +318,7 @@ impl Accepted {
         let Some(current) = current.filter(|current| current.number == files_of) else {
             return Err(StackError::Outdated(name).into());
         };
-        self.release.provenance = current.provenance.clone();
+        self.adopt_files(current);
 
         let old = storage::open_variables(&name, self.stack.variables.as_ref(), cluster)?;
         let names = BTreeSet::from_iter(old.keys().chain(values.keys()));
@@ -321,6 +330,15 @@ impl Accepted {
         self.release.cause = Cause::Variables(named.collect());
         self.release.earlier_variables = Some(storage::seal_variables(&name, &old, cluster)?);
         storage::set_variables(&mut self.stack, values, cluster)
+    }
+
+    /// Makes the release use the files of `source`. The leader has checked only their result, so an
+    /// administrator's release of another client's files has no more rights than that client.
+    fn adopt_files(&mut self, source: &Release) {
+        self.release.provenance = source.provenance.clone();
+        if self.release.grant.is_none() {
+            self.release.grant = source.grant.clone();
+        }
     }
 
     /// Makes the release a rollback to the one with this number.
@@ -350,6 +368,7 @@ impl Accepted {
         }
 
         self.release.cause = Cause::RollbackTo(number);
+        self.adopt_files(source.unwrap_or(target));
         self.release.provenance = target.provenance.clone();
         self.release.options.rolls_back = false;
         Ok(())

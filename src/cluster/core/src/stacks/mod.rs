@@ -39,7 +39,7 @@ mod queries;
 mod removal;
 mod runner;
 mod storage;
-mod trial;
+pub(crate) mod trial;
 mod undo;
 mod writer;
 
@@ -49,7 +49,7 @@ use crate::cluster::ClusterState;
 use crate::io::{RequestError, StackError};
 use peer_model::ids::ServiceId;
 use peer_model::services::Service;
-use peer_model::spec::{STACK_LABEL, ServiceSpec};
+use peer_model::spec::ServiceSpec;
 use peer_model::stacks::Failure;
 
 /// A reason why the cluster does not accept a release.
@@ -152,7 +152,7 @@ impl<'a> Deployed<'a> {
     }
 
     fn stack(&self) -> Option<&'a str> {
-        self.spec.labels.get(STACK_LABEL).map(String::as_str)
+        self.spec.stack()
     }
 }
 

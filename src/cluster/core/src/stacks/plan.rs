@@ -30,6 +30,7 @@ use peer_model::images::ImageRef;
 use peer_model::spec::{STACK_LABEL, ServiceSpec, parse_without_files};
 use peer_model::stacks::{Phase, Release, SpecSource, Submission};
 use peer_model::time::Now;
+use peer_model::trust::grant::Grant;
 use peer_model::wire::codec;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,12 +65,20 @@ impl Plan {
 
 impl Core {
     /// Validates a release against this node's records, as the leader would. It changes no record.
-    pub fn plan_release(&mut self, stack: &str, submission: &Submission, draft: &Draft) -> Plan {
+    /// `grant` has the client's rights, unless it is an administrator.
+    pub fn plan_release(
+        &mut self,
+        stack: &str,
+        submission: &Submission,
+        draft: &Draft,
+        grant: Option<Grant>,
+    ) -> Plan {
         let now = self.last_now;
         let cluster = &mut self.cluster;
         let submitter = Submitter {
             client: Actor::agent(),
             origin: cluster.me(),
+            grant,
         };
 
         let mut plan = Plan::default();
@@ -140,7 +149,10 @@ fn try_release(
 
 /// Makes all changes of a release in order, and returns the reasons why some have failed.
 fn write_everything(writer: &mut Writer<'_>) -> Vec<Refusal> {
-    // The services that use a missing object would only repeat its error.
+    // The services that use a missing or forbidden object would only repeat its error.
+    if let Err(refusal) = writer.check_networks() {
+        return vec![refusal];
+    }
     while writer.has_missing_objects() {
         if let Err(refusal) = writer.write_objects() {
             return vec![refusal];

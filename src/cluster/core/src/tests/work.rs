@@ -41,6 +41,7 @@ fn describe(kind: WorkKind, query: Query<'_>) -> String {
         }
         WorkKind::Alerts => format!("{:?}", query.receivers()),
         WorkKind::Deletions => format!("{:?}", query.assigned_deletions()),
+        WorkKind::ApiPort => format!("{:?}", query.api_port()),
         WorkKind::Standbys => format!("{:?}", query.standby_work()),
         WorkKind::SpareImages => {
             format!("{:?} {}", query.spare_images(), query.has_disk_pressure())

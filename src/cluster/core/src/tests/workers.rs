@@ -644,6 +644,7 @@ fn worker_can_submit_no_command_but_its_own_leave() {
             actor: None,
             fingerprint: None,
             pins: Vec::new(),
+            client: None,
         })
     };
 

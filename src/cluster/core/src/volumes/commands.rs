@@ -23,12 +23,14 @@ use crate::command::write::ValidatedWrite;
 use crate::deletion::check_not_pending;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
+use crate::permissions::Subject;
 use peer_model::backups::{BackupStatus, Target};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::Availability;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::time::WallTime;
+use peer_model::trust::access::ClientRole;
 use peer_model::volumes::{
     HoldPurpose, UNSELECTED_NODE, VolumeBinding, VolumeHold, is_valid_volume_name,
 };
@@ -59,6 +61,10 @@ pub fn define_update_volumes(
             context.now.wall,
         )
     })
+    .open_to(
+        ClientRole::Deploy,
+        volumes.iter().map(|(name, _)| Subject::Volume(name)),
+    )
 }
 
 /// Validates the same change of several bindings. It is applied to all of them or to none. A new

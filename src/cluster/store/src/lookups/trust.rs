@@ -86,6 +86,14 @@ impl Store {
         })
     }
 
+    /// Returns the port on which every node serves the TCP API, if they do.
+    pub fn api_port(&self) -> Option<u16> {
+        match self.get(&Key::ApiPort)? {
+            Value::ApiPort(port) => Some(*port),
+            _ => None,
+        }
+    }
+
     /// Returns the client of the TCP API with this name.
     pub fn api_client(&self, name: &str) -> Option<&ApiClient> {
         match self.get(&Key::ApiClient(name.to_owned()))? {

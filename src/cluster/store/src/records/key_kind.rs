@@ -68,7 +68,8 @@ impl KeyKind {
             }
             Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
             Key::UnlockKey | Key::MinProtocol(_) | Key::EdgeSettings => KeyKind::Remaining,
-            Key::ApiClient(_) | Key::ApiCa | Key::DiskPressure(_) => KeyKind::Remaining,
+            Key::ApiClient(_) | Key::ApiCa | Key::ApiPort => KeyKind::Remaining,
+            Key::DiskPressure(_) => KeyKind::Remaining,
             Key::PushedImage(_) => KeyKind::PushedImage,
             Key::CanaryCommand(_) => KeyKind::CanaryCommand,
             Key::CanaryReport(..) => KeyKind::CanaryReport,

@@ -6,19 +6,23 @@
 //!    worker has passed on from its TCP API, may use fewer routes.
 //! 2. It waits for the route's *barrier*, if any: until this node has applied the committed
 //!    changes. Those may revoke the client's certificate, so that is checked again.
-//! 3. The router receives the request with the same [`Route`].
-//! 4. If the client is read-only, sensitive fields are removed from the response.
+//! 3. The router receives the request with the same [`Route`]. Unless the client is an
+//!    administrator, its limits accompany the handler: the cluster's state then shows only its
+//!    stacks, and the leader checks its commands.
+//! 4. Sensitive fields are removed from the response, unless the client may read them.
 //!
 //! A *worker* is a node that cannot view or change the cluster. The *engine* is this node's Docker
 //! Engine.
 
 mod redact;
+mod rules;
 
 use crate::caller::Caller;
 use crate::consistency::{self, Admitted};
 use crate::handlers::trust::clients;
+use crate::handlers::volumes::provenance;
 use crate::response::ApiError;
-use crate::routes::{self, Permission, Route, Scope};
+use crate::routes::{self, Permission, Reach, Route, Scope};
 use crate::{Api, containers, request};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
@@ -26,7 +30,9 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use peer_model::audit::Actor;
 use peer_model::trust::access::ClientRole;
-use peer_operations::agent_handle::{ACTOR, RELAY};
+use peer_operations::agent_handle::{ACTOR, LIMITS, RELAY};
+use rules::Filter;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -56,14 +62,32 @@ pub async fn check_and_route<F: Future<Output = Response>>(
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
+    let route = routes::find(request.method().as_str(), &segments);
+    let responding = check_and_respond(api, &caller, route, &segments, request, respond);
+
+    // These task-local values give the handler the client's identity and the relaying worker.
+    let responding = LIMITS.scope(
+        caller.limits(),
+        RELAY.scope(caller.relay, Box::pin(responding)),
+    );
+    ACTOR.scope(caller.actor.clone(), responding).await
+}
+
+async fn check_and_respond<F: Future<Output = Response>>(
+    api: Arc<Api>,
+    caller: &Caller,
+    route: Route,
+    segments: &[&str],
+    request: Request,
+    respond: impl FnOnce(Arc<Api>, Route, Request) -> F,
+) -> Response {
     let method = request.method().clone();
-    let route = routes::find(method.as_str(), &segments);
     let admitting = admit(
         &api,
-        &caller,
+        caller,
         route,
         method.as_str(),
-        &segments,
+        segments,
         request.headers(),
     );
     let (filter, admitted) = match admitting.await {
@@ -74,32 +98,46 @@ pub async fn check_and_route<F: Future<Output = Response>>(
         }
     };
 
-    // A relayed client must not reach this node's engine in place of the worker's.
-    let api = if caller.relay.is_some() && route.scope != Scope::Registry {
-        api.without_engine()
-    } else {
+    let api = if may_use_engine(caller, route) {
         api
+    } else {
+        api.without_engine()
     };
 
-    let request = if caller.role == ClientRole::Read {
-        request_line_only(&request)
+    let only_reads = route.permission.role() == ClientRole::Read;
+    let request = if only_reads && caller.grant.role != ClientRole::Admin {
+        request_line_only(&request, caller)
     } else {
         request
     };
 
     // The handler's future is large, and each scope would hold a copy of it.
-    let responding = admitted.run(&api, Box::pin(respond(api.clone(), route, request)));
-    // These task-local values give the handler the client's identity and the relaying worker.
-    let response = ACTOR
-        .scope(caller.actor, RELAY.scope(caller.relay, responding))
+    let response = admitted
+        .run(&api, Box::pin(respond(api.clone(), route, request)))
         .await;
-
     match filter {
         Filter::None => response,
         Filter::Redact => redact::response(response)
             .await
             .unwrap_or_else(ApiError::into_response),
     }
+}
+
+/// Returns false if the handler must act as if this node had no engine.
+fn may_use_engine(caller: &Caller, route: Route) -> bool {
+    if route.scope == Scope::Registry {
+        return true;
+    }
+    // A relayed client must not reach this node's engine in place of the worker's.
+    if caller.relay.is_some() {
+        return false;
+    }
+    if caller.grant.role == ClientRole::Admin {
+        return true;
+    }
+
+    // The engine has the objects of all stacks, and a change through it would bypass the leader.
+    !caller.grant.is_limited() && route.permission.role() == ClientRole::Read
 }
 
 /// Checks a request's permissions before and after its barrier.
@@ -121,7 +159,12 @@ async fn admit<'a>(
     if admitted.has_waited()
         && let Some(certificate) = &caller.certificate
     {
-        clients::role_of(api, certificate).await.inspect_err(log)?;
+        clients::grant_of(api, certificate).await.inspect_err(log)?;
+    }
+
+    if route.permission.reach() == Some(Reach::Volume) {
+        let volume = BTreeSet::from([rules::named_object(segments).to_owned()]);
+        provenance::check_volumes(api, volume).await?;
     }
 
     Ok((filter, admitted))
@@ -141,22 +184,15 @@ fn log_refusal(api: &Api, Actor { client, source }: &Actor, error: &ApiError) {
 
 /// Drops the headers and the body, so that the engine can neither upgrade the connection nor read a
 /// second request from it.
-fn request_line_only(request: &Request) -> Request {
+fn request_line_only(request: &Request, caller: &Caller) -> Request {
     let mut plain = Request::new(Body::empty());
     request.method().clone_into(plain.method_mut());
     request.uri().clone_into(plain.uri_mut());
     plain
         .headers_mut()
         .insert(header::HOST, HeaderValue::from_static("docker"));
+    plain.extensions_mut().insert(ConnectInfo(caller.clone()));
     plain
-}
-
-/// How the response to a permitted request is changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Filter {
-    None,
-    /// The response is one JSON value, from which sensitive fields are removed.
-    Redact,
 }
 
 /// Checks the caller's role, this node's role, and whether a relayed request can be served here.
@@ -170,17 +206,7 @@ fn authorize(
 ) -> Result<Filter, ApiError> {
     let request_line = || format!("{method} /{}", segments.join("/"));
 
-    let filter = match caller.role {
-        ClientRole::Admin => Some(Filter::None),
-        ClientRole::Read => read_filter(route.permission, segments),
-    };
-    let Some(filter) = filter else {
-        let reason = format!(
-            "{} is not permitted: this client has read-only access",
-            request_line()
-        );
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
-    };
+    let filter = rules::check(&caller.grant, route.permission, method, segments)?;
 
     if route.permission == Permission::AdminOnSocket && !caller.is_on_socket() {
         let reason = format!("{} is only permitted on the agent's socket", request_line());
@@ -192,7 +218,7 @@ fn authorize(
     }
 
     // A request for a task's container has the same meaning on every node, so it may be relayed.
-    let may_reach_task = caller.role == ClientRole::Admin && containers::is_route(method, segments);
+    let may_reach_task = caller.reaches_tasks() && containers::is_route(method, segments);
     if caller.relay.is_some() && !route.scope.is_relayable() && !may_reach_task {
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         return Err(ApiError::unsupported(format!(
@@ -203,53 +229,4 @@ fn authorize(
     }
 
     Ok(filter)
-}
-
-/// Returns the filter for a route that read-only clients may use, or `None` for any other route.
-fn read_filter(permission: Permission, segments: &[&str]) -> Option<Filter> {
-    // The engine could turn any other path into a route with another permission.
-    if !segments.iter().all(|segment| request::is_plain(segment)) {
-        return None;
-    }
-
-    match permission {
-        Permission::AllUnredacted => Some(Filter::None),
-        Permission::AllRedacted => Some(Filter::Redact),
-        Permission::Admin | Permission::AdminOnSocket => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn read_access_refuses_paths_that_the_engine_would_rewrite() {
-        let is_readable = |path: &str| {
-            let segments = request::segments(&path.parse().unwrap());
-            let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-            read_filter(routes::find("GET", &segments).permission, &segments).is_some()
-        };
-        for path in [
-            "/v1.47/containers/web.1.abc/json",
-            "/containers/json?all=1",
-            "/%73ervices",
-        ] {
-            assert!(is_readable(path), "{path}");
-        }
-        for path in [
-            "/containers/x%2Flogs%3F/json",
-            "/containers/x%2Fexport%2F..%2Fx/stats",
-            "/containers/../json",
-            "/containers/%2E%2E/stats",
-            "/containers/x/json/../logs",
-            "/containers/x/json%2F..%2Flogs",
-            "/networks/..%2Fcontainers%2Fx%2Flogs",
-            "/v1.47/v1.47/containers/json",
-            "/containers/x/attach/ws",
-            "/",
-        ] {
-            assert!(!is_readable(path), "{path}");
-        }
-    }
 }

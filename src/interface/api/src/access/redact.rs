@@ -1,4 +1,4 @@
-//! Removes sensitive fields from the JSON responses that read-only clients receive.
+//! Removes sensitive fields from the JSON responses for clients that may not read them.
 //!
 //! Fields are matched by name at any depth and in any case. The rules therefore cover every copy of
 //! a spec in a response, and the responses of every engine version.
@@ -94,6 +94,8 @@ fn is_sensitive(parent: &str, key: &str) -> bool {
         ("spec", "data") => true,
         // The options of volume and log drivers often contain passwords.
         ("driverconfig" | "logdriver", "options") | ("logconfig", "config") => true,
+        // With its id, a client could start the command of another.
+        (_, "execids") => true,
         // The output of health checks.
         ("health", "log") => true,
         _ => false,

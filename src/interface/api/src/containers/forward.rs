@@ -1,10 +1,10 @@
 //! The routes of `peer port-forward`: `GET` and `POST /peer/forward/{target}`.
 //!
 //! Each connection selects its own task, so a client that reconnects follows an update. The routes
-//! need no quorum. They need the admin role.
+//! need no quorum.
 
-use super::audit;
 use super::resolve::MAX_SERVICE_NAME_DOTS;
+use super::{TaskOfContainer, audit, limits};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
@@ -148,6 +148,11 @@ async fn select(api: &Api, target: &str) -> Result<SelectedTask, ApiError> {
         .filter(|view| view.task.service == service.id && can_accept(view))
         .filter(|view| suffix.is_none_or(|suffix| is_in_place(&snapshot, view, suffix)))
         .min_by_key(|view| (view.task.must_stop(), !view.is_running(), view.task.slot));
+
+    if let Some(view) = best {
+        let name = view.task.name(&view.service_name);
+        limits::check_entry(api, &TaskOfContainer::new(name, view)).await?;
+    }
 
     best.and_then(|view| locate(&snapshot, view))
         .ok_or_else(|| {

@@ -6,8 +6,10 @@
 //!
 //! Invariants:
 //!
-//! - Only an administrator on a full node reaches another node. All other requests go to the local
-//!   engine unchanged.
+//! - Only a client of a full node reaches another node. All other requests go to the local engine
+//!   unchanged.
+//! - A client that is no administrator enters only the containers of tasks, after the checks in
+//!   `limits`.
 //! - A container of the local engine takes precedence over a task with the same name.
 //! - The task's node may be a hostile worker. It receives no credentials of the client, and cannot
 //!   redirect the client.
@@ -17,6 +19,7 @@
 
 mod audit;
 pub(crate) mod forward;
+mod limits;
 mod network_ids;
 mod proxy;
 mod resolve;
@@ -28,14 +31,17 @@ use crate::caller::Caller;
 use crate::response::{ApiError, ApiResult};
 use crate::{Api, request};
 use axum::extract::{ConnectInfo, Request};
+use peer_core::view::TaskView;
 use peer_model::engine::LABEL_TASK;
 use peer_model::ids::NodeId;
-use peer_model::trust::access::ClientRole;
-use peer_operations::agent_handle::relaying_worker;
+use peer_model::record::RevisionId;
+use peer_model::spec::ServiceSpec;
+use peer_operations::agent_handle::{current_limits, relaying_worker};
 use peer_operations::containers::route::Route;
 use peer_operations::containers::{InspectedContainer, inspect};
 use peer_operations::engine_proxy::FetchError;
 use proxy::proxy_to_node;
+use std::sync::Arc;
 
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 
@@ -52,9 +58,26 @@ struct Destination {
     node: NodeId,
     /// The id of the container or the exec instance in that node's engine.
     id: String,
-    /// The task's name for the audit log. `None` for an exec instance, which was audited when it
-    /// was created.
-    task_name: Option<String>,
+    /// `None` for an exec instance, which was checked and audited when it was created.
+    task: Option<TaskOfContainer>,
+}
+
+/// The task that a container belongs to.
+struct TaskOfContainer {
+    /// The service, the slot and the id.
+    name: String,
+    revision: RevisionId,
+    spec: Option<Arc<ServiceSpec>>,
+}
+
+impl TaskOfContainer {
+    fn new(name: String, view: &TaskView) -> Self {
+        Self {
+            name,
+            revision: view.task.revision,
+            spec: view.spec.clone(),
+        }
+    }
 }
 
 /// Returns whether a route can concern a container on another node.
@@ -66,8 +89,7 @@ pub(crate) fn is_route(method: &str, segments: &[&str]) -> bool {
 /// container.
 pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request) -> Dispatched {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
-    let is_admin = caller.is_some_and(|caller| caller.role == ClientRole::Admin);
-    if !is_admin || api.agent.is_worker() {
+    if !caller.is_some_and(|caller| caller.reaches_tasks()) || api.agent.is_worker() {
         return Dispatched::Local(request);
     }
     let Some(route) = Route::parse(request.method().as_str(), segments) else {
@@ -79,15 +101,22 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request)
         Err(error) => return Dispatched::Response(Err(error)),
     };
 
+    let is_restricted = current_limits().is_some();
+    if is_restricted
+        && let Err(error) = limits::restrict_request(route.operation, &mut request).await
+    {
+        return Dispatched::Response(Err(error));
+    }
+
+    // A relayed client has no access to this node's engine, and a restricted one may have none.
+    let lacks_access = relaying_worker().is_some() || (is_restricted && api.engine.is_none());
     let error = match locate(api, route, &detail).await {
         Ok(Some(destination)) => {
             let response = proxy_to_node(api, route, destination, &detail, request).await;
             return Dispatched::Response(response);
         }
-        Ok(None) if relaying_worker().is_none() => return Dispatched::Local(request),
-        // The client has connected to a worker, which relays it. It has no access to this node's
-        // engine.
-        Ok(None) => route.not_found().into(),
+        Ok(None) if lacks_access => route.not_found().into(),
+        Ok(None) => return Dispatched::Local(request),
         Err(error) => error,
     };
 
@@ -103,7 +132,7 @@ async fn locate(
     detail: &str,
 ) -> Result<Option<Destination>, ApiError> {
     if route.is_exec_instance() {
-        return Ok(locate_exec_instance(route.reference));
+        return locate_exec_instance(api, route.reference).await;
     }
 
     if let Some(engine) = &api.engine {
@@ -120,17 +149,29 @@ async fn locate(
         }
     }
 
-    resolve::find(api, route).await
+    let destination = resolve::find(api, route).await?;
+    if let Some(task) = destination.as_ref().and_then(|it| it.task.as_ref())
+        && !limits::only_observes(route.operation)
+    {
+        limits::check_entry(api, task).await?;
+    }
+    Ok(destination)
 }
 
-/// Parses `ID-NODE`, the id that `proxy_to_node` gives to an exec instance of another node.
-fn locate_exec_instance(reference: &str) -> Option<Destination> {
-    let (id, node) = reference.split_once('-')?;
-    Some(Destination {
-        node: node.parse().ok()?,
-        id: id.to_owned(),
-        task_name: None,
-    })
+/// Parses `ID-NODE` and the client's tag, which `proxy_to_node` has made of an exec instance's id.
+async fn locate_exec_instance(api: &Api, reference: &str) -> Result<Option<Destination>, ApiError> {
+    let Some((id, rest)) = reference.split_once('-') else {
+        return Ok(None);
+    };
+
+    let node = rest.strip_suffix(&limits::exec_tag(api, id).await?);
+    Ok(node
+        .and_then(|node| node.parse().ok())
+        .map(|node| Destination {
+            node,
+            id: id.to_owned(),
+            task: None,
+        }))
 }
 
 /// Records the access to a container of the local engine, if it belongs to a task.

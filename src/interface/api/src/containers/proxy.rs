@@ -2,7 +2,7 @@
 //!
 //! That node may be a hostile worker. Its response is checked before the client receives it.
 
-use super::{Destination, audit, with_cluster_network_ids};
+use super::{Destination, audit, limits, with_cluster_network_ids};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, request};
 use axum::body::Body;
@@ -65,7 +65,8 @@ pub(super) async fn proxy_to_node(
             };
 
             // The id names its node, so any full node can route the next requests without state.
-            let id = format!("{id}-{}", destination.node);
+            let tag = limits::exec_tag(api, &id).await?;
+            let id = format!("{id}-{}{tag}", destination.node);
             Ok(response::json(StatusCode::CREATED, &CreatedExec { id }))
         }
         _ => Ok(response),
@@ -115,8 +116,8 @@ async fn connect(
         }
     })?;
 
-    if let Some(name) = &destination.task_name {
-        audit::record(api, route.operation, name, detail).await?;
+    if let Some(task) = &destination.task {
+        audit::record(api, route.operation, &task.name, detail).await?;
     }
 
     Ok((hostname, connection))

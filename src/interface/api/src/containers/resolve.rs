@@ -6,7 +6,7 @@
 //! A node restarts a crashed task in a new container. A *row* is one such *attempt* of a task, as
 //! `service ps` lists it. A *slot* is a task's place in its service: a replica's number, or a node.
 
-use super::Destination;
+use super::{Destination, TaskOfContainer};
 use crate::render::tasks::{TaskRow, rows};
 use crate::response::ApiError;
 use crate::{Api, lookup};
@@ -161,6 +161,6 @@ fn destination(row: &TaskRow<'_>) -> Option<Destination> {
     Some(Destination {
         node: row.view.task.node?,
         id: row.container_id()?.to_owned(),
-        task_name: Some(row.name()),
+        task: Some(TaskOfContainer::new(row.name(), row.view)),
     })
 }

@@ -7,6 +7,7 @@ use crate::response::{self, ApiResult};
 use crate::{Api, render};
 use peer_model::audit::AuditEntry;
 use peer_model::time::WallTime;
+use peer_operations::agent_handle::current_grant;
 
 /// Handles `GET /peer/audit`: returns the entries that match `since` and `filters`, oldest first.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
@@ -18,6 +19,9 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
         .agent
         .query(move |core| core.query().audit_log(since))
         .await?;
+    if let Some(grant) = current_grant() {
+        entries.retain(|entry| grant.covers(entry.stack.as_deref()));
+    }
     entries.retain(|entry| matches(&filters, entry));
     response::ok(
         &entries

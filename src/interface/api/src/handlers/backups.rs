@@ -122,6 +122,16 @@ pub async fn schedule_cluster(api: &Api, name: &str, call: &ParsedRequest) -> Ap
 pub async fn operation(api: &Api, id: &str) -> ApiResult {
     crate::consistency::before_command(api).await?;
 
+    if let Some(territory) = api.agent.territory().await? {
+        let number = id
+            .parse()
+            .map_err(|_| RequestError::not_found("operation", id))?;
+        let checking = api
+            .agent
+            .query(move |core| core.query().check_operation(number, &territory));
+        checking.await??;
+    }
+
     let repositories = api.agent.query(|core| core.query().repositories()).await?;
     let mut operations = repositories
         .iter()

@@ -5,11 +5,15 @@
 
 use crate::handlers::networks::{attach, standalone};
 use crate::handlers::{images, volumes};
-use crate::response::{self, ApiResult};
+use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, passthrough, request};
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse;
+use peer_model::images::ImageRef;
+use peer_operations::agent_handle::current_limits;
+
+const REGISTRY_AUTH: &str = "x-registry-auth";
 
 /// Forwards a request unchanged.
 pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
@@ -66,10 +70,23 @@ pub async fn remove_volume(
 /// Handles `GET /distribution/{name}/json`. The agent describes an image that was pushed to the
 /// cluster, and the engine looks up any other.
 pub async fn look_up_image(api: &Api, segments: &[&str], request: Request) -> ApiResult {
-    match images::inspect_pushed(api, segments).await {
-        Some(pushed) => Ok(api.with_server_headers(response::json(StatusCode::OK, &pushed))),
-        None => forward(api, segments, request).await,
+    let name = segments[1..segments.len() - 1].join("/");
+    if let Some(pushed) = images::inspect_pushed(api, &name).await {
+        return Ok(api.with_server_headers(response::json(StatusCode::OK, &pushed)));
     }
+    if current_limits().is_none() {
+        return forward(api, segments, request).await;
+    }
+
+    // The engine receives nothing but a valid name and the registry's credentials.
+    ImageRef::parse(&name)
+        .validate()
+        .map_err(|error| ApiError::invalid_field("name", error))?;
+    let mut lookup = passthrough::empty_request(Method::GET, &format!("/distribution/{name}/json"));
+    if let Some(auth) = request.headers().get(REGISTRY_AUTH) {
+        lookup.headers_mut().insert(REGISTRY_AUTH, auth.clone());
+    }
+    forward(api, segments, lookup).await
 }
 
 /// Responds in place of the engine that this node lacks.

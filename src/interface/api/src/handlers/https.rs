@@ -10,48 +10,18 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use peer_api_types::{
     TlsCertificateAdd, TlsSettingsUpdate, TlsWriteResponse, Warning, WarningCode,
 };
-use peer_core::Core;
 use peer_core::io::Request;
-use peer_core::view::{AcmeView, CertificateView, HostCertificateView, RouteView};
 use peer_identity::site_certs;
-use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange, IpNet};
+use peer_model::https::edge::{EdgeSettingsChange, IpNet};
 use peer_model::https::host::HostName;
 use peer_model::https::{AcmeSettingsChange, SecretText, UnsealedExternalAccount};
 use peer_operations::SnapshotScope;
 use peer_operations::doctor::hosts::{check_dns, node_addresses};
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-
-/// The routes, their certificates and their settings at one instant. It contains no key.
-struct HttpsSnapshot {
-    /// All routes, ordered by host and path.
-    routes: Vec<RouteView>,
-    /// The certificate of each host that has a route with TLS.
-    host_certificates: BTreeMap<HostName, HostCertificateView>,
-    /// The stored certificates, and those that hosts wait for.
-    certificates: Vec<CertificateView>,
-    /// The settings with which the cluster orders certificates.
-    acme: AcmeView,
-    /// The settings of the listeners that serve the routes.
-    edge: EdgeSettings,
-}
-
-impl HttpsSnapshot {
-    fn capture(core: &Core) -> Self {
-        let query = core.query();
-        Self {
-            routes: query.routes(),
-            host_certificates: query.host_certificates(),
-            certificates: query.certificates(),
-            acme: query.acme(),
-            edge: query.edge_settings(),
-        }
-    }
-}
 
 /// Handles `GET /peer/routes`.
 pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let https = api.agent.query(HttpsSnapshot::capture).await?;
+    let https = api.agent.https_snapshot().await?;
     let mut routes = render::https::routes(&https.routes, &https.host_certificates);
 
     let snapshot = api.agent.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
@@ -76,7 +46,7 @@ pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 /// Handles `GET /peer/tls/certificates`.
 pub async fn certificates(api: &Api) -> ApiResult {
-    let https = api.agent.query(HttpsSnapshot::capture).await?;
+    let https = api.agent.https_snapshot().await?;
     response::ok(&render::https::certificates(&https.certificates))
 }
 
@@ -118,7 +88,7 @@ pub async fn renew(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 /// Handles `GET /peer/tls/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
-    let https = api.agent.query(HttpsSnapshot::capture).await?;
+    let https = api.agent.https_snapshot().await?;
     response::ok(&render::https::settings(https.acme, &https.edge))
 }
 

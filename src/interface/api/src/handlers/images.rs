@@ -15,7 +15,7 @@ use peer_engine::images::{BaseImage, ImageError};
 use peer_io_util::task;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{PushedImage, normalize_name};
-use peer_operations::agent_handle::{ACTOR, current_actor};
+use peer_operations::agent_handle::{as_current_client, current_limits};
 use peer_operations::discard_upload;
 use peer_operations::images::{ImageService, PushSource};
 use std::sync::Arc;
@@ -42,7 +42,12 @@ pub async fn list(api: &Api) -> ApiResult {
         let images = query.pushed_images().into_iter();
         images.map(|image| render(query, image)).collect::<Vec<_>>()
     });
-    response::ok(&images.await?)
+    let mut images = images.await?;
+
+    if let Some(territory) = api.agent.territory().await? {
+        images.retain(|image| territory.sees_image(&image.name));
+    }
+    response::ok(&images)
 }
 
 fn render(query: peer_core::Query<'_>, image: PushedImage) -> ClusterImage {
@@ -62,13 +67,37 @@ pub async fn remove(api: &Api, name: &str) -> ApiResult {
     response::updated(api.agent.request(request).await?)
 }
 
-/// Returns the response to `GET /distribution/NAME/json` if the path has a pushed image.
-pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<DistributionInspect> {
-    let ["distribution", name @ .., "json"] = segments else {
+/// Returns the response to `GET /distribution/NAME/json` if `name` is a pushed image that the
+/// current client may see.
+pub async fn inspect_pushed(api: &Api, name: &str) -> Option<DistributionInspect> {
+    let territory = api.agent.territory().await.ok()?;
+    if territory.is_some_and(|territory| !territory.sees_image(name)) {
         return None;
-    };
-    let images = api.deps.images.as_ref()?;
-    images.inspect_pushed(&name.join("/")).await
+    }
+
+    api.deps.images.as_ref()?.inspect_pushed(name).await
+}
+
+/// Returns the name under which a request pushes an image. Fails before the upload if the leader
+/// would refuse that name.
+async fn name_to_push(api: &Api, query: &Query) -> Result<String, ApiError> {
+    let name = parse_name(query.text("name").unwrap_or_default())?;
+    if let Some(territory) = api.agent.territory().await? {
+        territory.check_image_name(&name)?;
+    }
+    Ok(name)
+}
+
+/// Returns false if the current client may not take anything from the engine's image `engine_id` for
+/// its image `name`. The engine has the images of all stacks.
+async fn may_reuse(api: &Api, engine_id: &str, name: &str) -> Result<bool, ApiError> {
+    if current_limits().is_none() {
+        return Ok(true);
+    }
+    Ok(service(api)?
+        .engine_for_push()?
+        .is_version_of(engine_id, name)
+        .await)
 }
 
 /// Validates and normalizes the name of a pushed image.
@@ -89,18 +118,19 @@ fn parse_name(text: &str) -> Result<String, ApiError> {
 
 /// Handles `POST /peer/images/push`, which pushes an image of this node's engine.
 pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let name = parse_name(call.query.text("name").unwrap_or_default())?;
+    let name = name_to_push(api, &call.query).await?;
     let id = call.query.text("id").unwrap_or_default();
     let pinned = format!("{name}@{id}");
     check_id("id", id)?;
 
     let engine = service(api)?.engine_for_push()?;
     let found = engine.find_image(&pinned).await.map_err(ImageError::from)?;
-    let Some((engine_id, details)) = found else {
-        return Err(ApiError::not_found(format!("No such image: {id}")));
-    };
-
-    start_push(api, name, PushSource::Engine(engine_id, details))
+    match found {
+        Some((engine_id, details)) if may_reuse(api, &engine_id, &name).await? => {
+            start_push(api, name, PushSource::Engine(engine_id, details))
+        }
+        _ => Err(ApiError::not_found(format!("No such image: {id}"))),
+    }
 }
 
 /// Validates the image ID in a parameter. It becomes part of a request to the engine.
@@ -118,25 +148,28 @@ fn check_id(field: &'static str, id: &str) -> Result<(), ApiError> {
 
 /// Handles `POST /peer/images/layers`, which reports the layers that an upload can omit.
 pub async fn known_layers(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let name = parse_name(call.query.text("name").unwrap_or_default())?;
+    let name = name_to_push(api, &call.query).await?;
     let image: ImageLayers = request::json(&call.body)?;
 
     let engine = service(api)?.engine_for_push()?;
     let known = match engine.find_base(&name, &image.layers).await {
-        Some(base) => KnownLayers {
+        Some(base) if may_reuse(api, &base.engine_id, &name).await? => KnownLayers {
             base: base.engine_id,
             count: base.known_layers,
         },
-        None => KnownLayers::default(),
+        _ => KnownLayers::default(),
     };
     response::ok(&known)
 }
 
 /// Checks that this node can accept an upload, and returns the image's name and its base.
-fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<(String, Option<BaseImage>), ApiError> {
+async fn check_upload(
+    api: &Api,
+    uri: &axum::http::Uri,
+) -> Result<(String, Option<BaseImage>), ApiError> {
     service(api)?.engine_for_push()?;
     let query = Query::from_uri(uri)?;
-    let name = parse_name(query.text("name").unwrap_or_default())?;
+    let name = name_to_push(api, &query).await?;
 
     let Ok(known_layers) = query.text("omitted").unwrap_or("0").parse::<usize>() else {
         return Err(ApiError::invalid_field(
@@ -150,6 +183,10 @@ fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<(String, Option<Base
 
     let engine_id = query.text("base").unwrap_or_default();
     check_id("base", engine_id)?;
+    if !may_reuse(api, engine_id, &name).await? {
+        return Err(ApiError::not_found(format!("No such image: {engine_id}")));
+    }
+
     let base = BaseImage {
         engine_id: engine_id.to_owned(),
         known_layers,
@@ -161,7 +198,7 @@ fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<(String, Option<Base
 /// compressed with gzip.
 pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    let (name, base) = match check_upload(api, &parts.uri) {
+    let (name, base) = match check_upload(api, &parts.uri).await {
         Ok(checked) => checked,
         Err(error) => {
             task::spawn(discard_upload(crate::request::upload(body)));
@@ -183,8 +220,8 @@ fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
     let (out, lines) = mpsc::channel(1);
 
     let running = run_push(service(api)?.clone(), name, source, out);
-    // The new task keeps the request's actor, for the audit log, and its tracing span.
-    let running = ACTOR.scope(current_actor(), running).in_current_span();
+    // The new task keeps the request's client and its tracing span.
+    let running = as_current_client(running).in_current_span();
     task::spawn(api.stop.clone().run_until_cancelled_owned(running));
 
     Ok(response::json_lines(lines, std::convert::identity))

@@ -1,6 +1,7 @@
 //! Handlers for scheduled jobs, pre-start hooks and one-off commands: `/peer/services/{id}/runs`,
 //! `trigger`, `run`, `signal` and `cancel`.
 
+use crate::handlers::volumes::provenance;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
@@ -65,8 +66,11 @@ pub async fn run_command(api: &Api, service: &str, call: &ParsedRequest) -> ApiR
         without_volumes: body.no_volumes,
     };
 
+    let id = find(api, service).await?.id;
+    provenance::check_service(api, id).await?;
+
     let request = CoreRequest::RunCommand {
-        id: find(api, service).await?.id,
+        id,
         command: Box::new(command),
         timeout: body
             .timeout

@@ -21,6 +21,7 @@ use peer_core::view::ObjectView;
 use peer_crypto::SealError;
 use peer_model::secrets::{Object, ObjectKind, secret_driver, template_driver};
 use peer_model::spec::template;
+use peer_operations::agent_handle::current_grant;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 
@@ -34,10 +35,7 @@ pub async fn inspect(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult 
 /// Handles `GET /secrets` and `GET /configs`.
 pub async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
-    let objects = api
-        .agent
-        .query(move |core| core.query().objects(kind))
-        .await?;
+    let objects = visible_objects(api, kind).await?;
 
     let matching = objects
         .iter()
@@ -65,12 +63,21 @@ fn matches(filters: &Filters, object: &Object) -> bool {
     selectors.is_empty() || selectors.into_iter().any(is_selected)
 }
 
-/// Looks up an object by id, name or id prefix.
-pub async fn find(api: &Api, kind: ObjectKind, reference: &str) -> Result<ObjectView, ApiError> {
-    let objects = api
+/// Returns the secrets or configs that the current client may see.
+async fn visible_objects(api: &Api, kind: ObjectKind) -> Result<Vec<ObjectView>, ApiError> {
+    let mut objects = api
         .agent
         .query(move |core| core.query().objects(kind))
         .await?;
+    if let Some(grant) = current_grant() {
+        objects.retain(|view| grant.covers(view.object.stack()));
+    }
+    Ok(objects)
+}
+
+/// Looks up an object by id, name or id prefix.
+pub async fn find(api: &Api, kind: ObjectKind, reference: &str) -> Result<ObjectView, ApiError> {
+    let objects = visible_objects(api, kind).await?;
     find_in(&objects, kind, reference).cloned()
 }
 

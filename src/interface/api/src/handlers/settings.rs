@@ -1,4 +1,5 @@
-//! Handlers for `/peer/settings`: the cluster's rebalance policy and its autolock setting.
+//! Handlers for `/peer/settings`: the cluster's rebalance policy, its autolock setting and the port
+//! of its TCP API.
 
 use crate::Api;
 use crate::handlers::trust::autolock;
@@ -13,7 +14,9 @@ use peer_operations::SnapshotScope;
 pub async fn settings(api: &Api) -> ApiResult {
     let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     let rebalance = Some(snapshot.cluster.rebalance_policy.as_str().to_owned());
+    let api_port = api.agent.query(|core| core.query().api_port()).await?;
     response::ok(&ClusterSettings {
+        api_port: Some(api_port.unwrap_or(0)),
         rebalance,
         autolock: Some(snapshot.cluster.autolock.is_on()),
     })
@@ -33,6 +36,9 @@ pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     if let Some(on) = body.autolock {
         let current = autolock::current(api).await?;
         parts.extend(autolock::change(&current, on)?);
+    }
+    if let Some(port) = body.api_port {
+        parts.push(Request::SetApiPort(Some(port).filter(|port| *port != 0)));
     }
 
     if parts.is_empty() {

@@ -13,6 +13,7 @@ pub fn entry(entry: AuditEntry) -> api::AuditEntry {
         action,
         object,
         revision,
+        stack: _,
     } = entry;
 
     api::AuditEntry {

@@ -7,7 +7,7 @@
 //!
 //! - Every request has exactly one `Route`. It determines both the checks and the handler, so the
 //!   two cannot interpret a path differently.
-//! - A request that the table does not list is closed to read-only clients. For other clients, it
+//! - A request that the table does not list is for administrators. It
 //!   fails under a path of the agent, such as `/services`, and otherwise goes to the local engine.
 
 mod replies;
@@ -22,6 +22,7 @@ use crate::request::ParsedRequest;
 use crate::response::ApiResult;
 use axum::extract::Request;
 use futures_util::future::BoxFuture;
+use peer_model::trust::access::ClientRole;
 use std::sync::Arc;
 use table::ROWS;
 
@@ -42,18 +43,63 @@ pub(crate) struct Route {
     pub handler: Handler,
 }
 
-/// The clients that may use a route.
+/// The clients that may use a route. Each role may also use the routes of the lesser ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Permission {
+pub enum Permission {
+    /// All clients. The response is one JSON value, which loses its sensitive fields unless the
+    /// client may change them.
+    Read(Reach),
+    /// All clients. The response may be a stream, and must contain nothing sensitive.
+    Watch(Reach),
+    /// Clients with the role `debug`.
+    Debug(Reach),
+    /// Clients with the role `deploy`.
+    Deploy(Reach),
     /// Administrators.
     Admin,
     /// Administrators on the agent's socket.
     AdminOnSocket,
-    /// All clients. The response is one JSON value, and read-only clients receive it without its
-    /// sensitive fields.
-    AllRedacted,
-    /// All clients. The response must contain nothing sensitive.
-    AllUnredacted,
+}
+
+/// How a route keeps a client within its stacks. The leader checks each command again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// The route concerns no stack.
+    Public,
+    /// The handler finds only the objects of the client's stacks.
+    Filtered,
+    /// Like [`Self::Filtered`], for the container of a task.
+    Task,
+    /// Like [`Self::Filtered`], for a path with an image's name, which the handler validates.
+    Image,
+    /// The third segment of the path is a stack, which must be one of the client's.
+    Stack,
+    /// The third segment is a volume, whose data the client must be allowed to change.
+    Volume,
+    /// The route is closed to a client that is limited to stacks.
+    Unlimited,
+}
+
+impl Permission {
+    /// Returns the least role that may use the route.
+    pub fn role(self) -> ClientRole {
+        match self {
+            Self::Read(_) | Self::Watch(_) => ClientRole::Read,
+            Self::Debug(_) => ClientRole::Debug,
+            Self::Deploy(_) => ClientRole::Deploy,
+            Self::Admin | Self::AdminOnSocket => ClientRole::Admin,
+        }
+    }
+
+    /// Returns the route's reach, or `None` if it is for administrators.
+    pub fn reach(self) -> Option<Reach> {
+        match self {
+            Self::Read(reach) | Self::Watch(reach) | Self::Debug(reach) | Self::Deploy(reach) => {
+                Some(reach)
+            }
+            Self::Admin | Self::AdminOnSocket => None,
+        }
+    }
 }
 
 /// What a route concerns. This determines how a worker treats it:
@@ -208,10 +254,37 @@ fn unknown_route(segments: &[&str], consistency: Consistency) -> Route {
     route
 }
 
-/// Returns a path for each row of the table, with `x` for each parameter. Tests send these paths to
-/// check the permissions of all routes.
-pub fn example_paths() -> impl Iterator<Item = String> {
-    ROWS.iter().map(Row::example_path)
+/// One method of one row of the table.
+pub struct Example {
+    /// The HTTP method.
+    pub method: &'static str,
+    /// A path of the row, with `x` for each parameter.
+    pub path: String,
+    /// The row's permission.
+    pub permission: Permission,
+}
+
+/// Returns an example for each row of the table and each of its methods. Tests send them to check
+/// the permissions of all routes.
+pub fn examples() -> Vec<Example> {
+    let mut examples = Vec::new();
+
+    for row in ROWS {
+        for method in ["GET", "HEAD", "POST", "PUT", "DELETE"] {
+            let path = row.example_path();
+            let segments = Vec::from_iter(path.split('/').skip(1));
+
+            if (row.has_method)(method) {
+                examples.push(Example {
+                    method,
+                    // An earlier row may take precedence.
+                    permission: find(method, &segments).permission,
+                    path,
+                });
+            }
+        }
+    }
+    examples
 }
 
 impl Row {

@@ -8,9 +8,10 @@
 //! The method and the path are Rust patterns, and the handler can use the names that the path
 //! binds. The first row that matches applies. The other columns are variants of [`Permission`],
 //! [`Consistency`], [`Scope`], [`Standby`] and [`Handler`]. Without the column `standby`, a node on
-//! standby refuses the route. The argument of a command is a function of [`replies`].
+//! standby refuses the route. The argument of a permission is a [`Reach`], and that of a command is a
+//! function of [`replies`].
 
-use super::{Handler, Permission, Route, Row, Scope, Standby, replies};
+use super::{Handler, Permission, Reach, Route, Row, Scope, Standby, replies};
 use crate::consistency::Consistency;
 use crate::containers::forward;
 use crate::handlers::networks::{cluster_network, standalone};
@@ -32,7 +33,7 @@ macro_rules! routes {
 
     ($(
         ($method:pat, $path:pat):
-        $permission:ident, $consistency:ident $(($reply:ident))?, $scope:ident
+        $permission:ident $(($reach:ident))?, $consistency:ident $(($reply:ident))?, $scope:ident
         $(, standby $standby:ident)?
         => $handler:ident(|$api:pat_param, $request:pat_param| $future:expr);
     )*) => {
@@ -43,7 +44,7 @@ macro_rules! routes {
                 has_path: |segments| matches!(segments, $path),
                 pattern: stringify!($path),
                 route: Route {
-                    permission: Permission::$permission,
+                    permission: Permission::$permission $((Reach::$reach))?,
                     consistency: Consistency::$consistency $((replies::$reply))?,
                     scope: Scope::$scope,
                     standby: routes!(@standby $($standby)?),
@@ -61,17 +62,17 @@ macro_rules! routes {
 
 routes! {
     // The server
-    ("GET" | "HEAD", ["_ping"]): AllUnredacted, Local, AnyNode, standby Ping
+    ("GET" | "HEAD", ["_ping"]): Watch(Public), Local, AnyNode, standby Ping
         => Parsed(|api, _| system::ping_member(api));
-    ("GET", ["version"]): AllRedacted, Local, AnyNode, standby Version
+    ("GET", ["version"]): Read(Public), Local, AnyNode, standby Version
         => Parsed(|api, _| system::member_version(api));
-    ("GET", ["info"]): AllRedacted, Local, AnyNode, standby Info
+    ("GET", ["info"]): Read(Public), Local, AnyNode, standby Info
         => Parsed(|api, _| system::info(api));
 
     // Nodes
-    ("GET", ["nodes"]): AllRedacted, Read, Cluster
+    ("GET", ["nodes"]): Read(Public), Read, Cluster
         => Parsed(|api, call| nodes::list(api, call));
-    ("GET", ["nodes", node]): AllRedacted, Read, Cluster
+    ("GET", ["nodes", node]): Read(Public), Read, Cluster
         => Parsed(|api, _| nodes::inspect(api, node));
     ("POST", ["nodes", node, "update"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| nodes::update(api, node, call));
@@ -79,7 +80,7 @@ routes! {
         => Parsed(|api, call| nodes::remove(api, node, call));
 
     // The cluster
-    ("GET", ["swarm"]): AllRedacted, Read, Cluster
+    ("GET", ["swarm"]): Read(Public), Read, Cluster
         => Parsed(|api, _| swarm::inspect(api));
     ("POST", ["swarm", "update"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| swarm::update(api, call));
@@ -93,13 +94,15 @@ routes! {
         => Parsed(|api, _| autolock::unlock_key(api));
     ("POST", ["swarm", "unlock"]): Admin, Local, ThisNode, standby Unlock
         => Parsed(|_, _| ready(autolock::unlock()));
-    ("GET", ["peer", "status"]): AllRedacted, Local, AnyNode
+    ("GET", ["peer", "status"]): Read(Filtered), Local, AnyNode
         => Parsed(|api, _| cluster::status(api));
     ("GET", ["peer", "dashboard"]): Admin, Local, ThisNode
         => Parsed(|api, _| ready(dashboard::link(api)));
+    ("GET", ["peer", "whoami"]): Read(Public), Local, AnyNode
+        => Raw(|api, request| clients::who_am_i(api, request));
     ("GET", ["peer", "doctor"]): Admin, Local, AnyNode
         => Parsed(|api, _| doctor::diagnose(api));
-    ("GET", ["peer", "audit"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "audit"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| audit::list(api, call));
     ("GET", ["peer", "queue"]): Admin, Local, Cluster
         => Parsed(|api, _| queue::list(api));
@@ -109,114 +112,146 @@ routes! {
         => Parsed(|api, _| cluster::recover(api));
     ("POST", ["peer", "stop"]): Admin, Local, ThisNode, standby Stop
         => Parsed(|api, _| cluster::stop(api));
-    ("GET", ["peer", "settings"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "settings"]): Read(Public), Read, Cluster
         => Parsed(|api, _| settings::settings(api));
     ("POST", ["peer", "settings"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| settings::update_settings(api, call));
 
+    // The dashboard and the metrics, as far as the client may see them
+    ("GET", ["peer", path @ "metrics"]): Watch(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[path], request));
+    ("POST", ["peer", "ui", path @ "actions"]): Deploy(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[path], request));
+    ("GET", ["peer", "ui", "logs", id, "follow"]): Debug(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve_service(api, id, &["logs", id, "follow"], request));
+    ("GET", ["peer", "ui", page @ ("history" | "canary"), id]): Read(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve_service(api, id, &[page, id], request));
+    ("GET", ["peer", "ui", "usage", "services", id]): Watch(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve_service(api, id, &["usage", "services", id], request));
+    ("GET", ["peer", "ui", "usage", "nodes", id]): Watch(Public), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["usage", "nodes", id], request));
+    ("GET", ["peer", "ui", "network", id]): Watch(Public), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["network", id], request));
+    ("GET", ["peer", "ui", "stacks", stack]): Watch(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["stacks", stack], request));
+    ("GET", ["peer", "ui", "routes", "dns"]): Watch(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["routes", "dns"], request));
+    ("GET", ["peer", "ui", page @ ("stream" | "routes" | "stacks")]):
+        Watch(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[page], request));
+    ("GET", ["peer", "ui"]): Watch(Public), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[], request));
+    ("GET", ["peer", "ui", file @ ("logo.svg" | "viewer")]): Watch(Public), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[file], request));
+    ("GET", ["peer", "ui", folder @ ("css" | "js" | "vendor"), file @ ..]):
+        Watch(Public), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &[&[*folder], file].concat(), request));
+
     // Services and tasks
-    ("GET", ["services"]): AllRedacted, Read, Cluster
+    ("GET", ["services"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| services::list(api, call));
-    ("POST", ["services", "create"]): Admin, Command(created), Cluster
+    ("POST", ["services", "create"]): Deploy(Filtered), Command(created), Cluster
         => Parsed(|api, call| services::create(api, call));
-    ("GET", ["services", service]): AllRedacted, Read, Cluster
+    ("GET", ["services", service]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| services::inspect(api, service, call));
-    ("POST", ["services", service, "update"]): Admin, Command(updated), Cluster
+    ("POST", ["services", service, "update"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| services::update(api, service, call));
-    ("DELETE", ["services", service]): Admin, Command(updated), Cluster
+    ("DELETE", ["services", service]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, _| services::remove(api, service));
-    ("GET", ["services", service, "logs"]): Admin, Local, Cluster
+    ("GET", ["services", service, "logs"]): Debug(Filtered), Local, Cluster
         => Parsed(|api, call| logs::service_logs(api, service, call));
-    ("GET", ["tasks", task, "logs"]): Admin, Local, Cluster
+    ("GET", ["tasks", task, "logs"]): Debug(Filtered), Local, Cluster
         => Parsed(|api, call| logs::task_logs(api, task, call));
-    ("GET", ["tasks"]): AllRedacted, Read, Cluster
+    ("GET", ["tasks"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| tasks::list(api, call));
-    ("GET", ["tasks", task]): AllRedacted, Read, Cluster
+    ("GET", ["tasks", task]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| tasks::inspect(api, task));
-    ("GET", ["peer", "services", service, "history"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "services", service, "history"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| history::history(api, service));
-    ("POST", ["peer", "services", service, "rollback"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "services", service, "rollback"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| history::rollback(api, service, call));
     ("POST", ["peer", "rebalance"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| rebalance::rebalance(api, call));
-    ("GET", ["peer", "forward", target]): Admin, Read, Cluster
+    ("GET", ["peer", "forward", target]): Debug(Filtered), Read, Cluster
         => Parsed(|api, _| forward::check(api, target));
-    ("POST", ["peer", "forward", target]): Admin, Local, Cluster
+    ("POST", ["peer", "forward", target]): Debug(Filtered), Local, Cluster
         => Raw(|api, request| forward::connect(api, target, request));
 
     // Stacks
-    ("GET", ["peer", "stacks"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "stacks"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| stacks::list(api));
-    ("GET", ["peer", "stacks", stack]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "stacks", stack]): Read(Stack), Read, Cluster
         => Parsed(|api, _| stacks::inspect(api, stack));
-    ("DELETE", ["peer", "stacks", stack]): Admin, Command(updated), Cluster
+    ("DELETE", ["peer", "stacks", stack]): Deploy(Stack), Command(updated), Cluster
         => Parsed(|api, call| stacks::remove(api, stack, call));
-    ("POST", ["peer", "stacks", stack, "plan"]): Admin, Read, Cluster
+    ("POST", ["peer", "stacks", stack, "plan"]): Deploy(Stack), Read, Cluster
         => Raw(|api, request| stacks::plan(api, stack, request));
-    ("POST", ["peer", "stacks", stack, "releases"]): Admin, Command(release_created), Cluster
+    ("POST", ["peer", "stacks", stack, "releases"]):
+        Deploy(Stack), Command(release_created), Cluster
         => Raw(|api, request| stacks::submit(api, stack, request));
-    ("POST", ["peer", "stacks", stack, "undo"]): Admin, Command(release_created), Cluster
+    ("POST", ["peer", "stacks", stack, "undo"]): Deploy(Stack), Command(release_created), Cluster
         => Parsed(|api, call| stacks::undo(api, stack, call));
-    ("POST", ["peer", "stacks", stack, "cancel"]): Admin, Command(no_content), Cluster
+    ("POST", ["peer", "stacks", stack, "cancel"]): Deploy(Stack), Command(no_content), Cluster
         => Parsed(|api, call| stacks::cancel(api, stack, call));
-    ("GET", ["peer", "stacks", stack, "releases"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "stacks", stack, "releases"]): Read(Stack), Read, Cluster
         => Parsed(|api, _| stacks::history(api, stack));
-    ("GET", ["peer", "stacks", stack, "releases", number]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "stacks", stack, "releases", number]): Read(Stack), Read, Cluster
         => Parsed(|api, _| stacks::release(api, stack, number));
-    ("GET", ["peer", "stacks", stack, "releases", number, "manifest"]): Admin, Read, Cluster
+    ("GET", ["peer", "stacks", stack, "releases", number, "manifest"]): Deploy(Stack), Read, Cluster
         => Parsed(|api, _| stacks::manifest(api, stack, number));
-    ("GET", ["peer", "stacks", stack, "variables"]): Admin, Read, Cluster
+    ("GET", ["peer", "stacks", stack, "variables"]): Deploy(Stack), Read, Cluster
         => Parsed(|api, _| stacks::variables(api, stack));
-    ("POST", ["peer", "stacks", stack, "variables"]): Admin, Command(no_content), Cluster
+    ("POST", ["peer", "stacks", stack, "variables"]): Deploy(Stack), Command(no_content), Cluster
         => Parsed(|api, call| stacks::set_variables(api, stack, call));
 
     // Canary releases
-    ("GET", ["peer", "services", service, "canary"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "services", service, "canary"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| canary::inspect(api, service));
-    ("POST", ["peer", "services", service, "promote"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "services", service, "promote"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| canary::promote(api, service, call));
-    ("POST", ["peer", "services", service, "abort"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "services", service, "abort"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| canary::abort(api, service, call));
 
     // Jobs
-    ("GET", ["peer", "services", service, "runs"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "services", service, "runs"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| jobs::list(api, service));
-    ("POST", ["peer", "services", service, "trigger"]): Admin, Command(triggered), Cluster
+    ("POST", ["peer", "services", service, "trigger"]):
+        Deploy(Filtered), Command(triggered), Cluster
         => Parsed(|api, _| jobs::trigger(api, service));
-    ("POST", ["peer", "services", service, "run"]): Admin, Command(run_created), Cluster
+    ("POST", ["peer", "services", service, "run"]): Debug(Filtered), Command(run_created), Cluster
         => Parsed(|api, call| jobs::run_command(api, service, call));
-    ("POST", ["peer", "services", job, "signal"]): Admin, Command(no_content), Cluster
+    ("POST", ["peer", "services", job, "signal"]): Debug(Filtered), Command(no_content), Cluster
         => Parsed(|api, call| jobs::signal(api, job, call));
     ("POST", ["peer", "services", job, "runs", number, "cancel"]):
-        Admin, Command(no_content), Cluster
+        Debug(Filtered), Command(no_content), Cluster
         => Parsed(|api, _| jobs::cancel(api, job, number));
 
     // Secrets and configs
-    ("GET", ["secrets"]): AllRedacted, Read, Cluster
+    ("GET", ["secrets"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| secrets::list(api, ObjectKind::Secret, call));
-    ("POST", ["secrets", "create"]): Admin, Command(created), Cluster
+    ("POST", ["secrets", "create"]): Deploy(Filtered), Command(created), Cluster
         => Parsed(|api, call| secrets::create(api, ObjectKind::Secret, call));
-    ("GET", ["secrets", reference]): AllRedacted, Read, Cluster
+    ("GET", ["secrets", reference]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| secrets::inspect(api, ObjectKind::Secret, reference));
-    ("POST", ["secrets", reference, "update"]): Admin, Command(updated), Cluster
+    ("POST", ["secrets", reference, "update"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| secrets::update(api, ObjectKind::Secret, reference, call));
-    ("DELETE", ["secrets", reference]): Admin, Command(no_content), Cluster
+    ("DELETE", ["secrets", reference]): Deploy(Filtered), Command(no_content), Cluster
         => Parsed(|api, _| secrets::remove(api, ObjectKind::Secret, reference));
-    ("POST", ["peer", "secrets", reference, "renew"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "secrets", reference, "renew"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| secrets::renew(api, ObjectKind::Secret, reference, call));
-    ("POST", ["peer", "secrets", reference, "compare"]): Admin, Read, Cluster
+    ("POST", ["peer", "secrets", reference, "compare"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| secrets::compare(api, ObjectKind::Secret, reference, call));
-    ("GET", ["configs"]): AllRedacted, Read, Cluster
+    ("GET", ["configs"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| secrets::list(api, ObjectKind::Config, call));
-    ("POST", ["configs", "create"]): Admin, Command(created), Cluster
+    ("POST", ["configs", "create"]): Deploy(Filtered), Command(created), Cluster
         => Parsed(|api, call| secrets::create(api, ObjectKind::Config, call));
-    ("GET", ["configs", reference]): AllRedacted, Read, Cluster
+    ("GET", ["configs", reference]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| secrets::inspect(api, ObjectKind::Config, reference));
-    ("POST", ["configs", reference, "update"]): Admin, Command(updated), Cluster
+    ("POST", ["configs", reference, "update"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| secrets::update(api, ObjectKind::Config, reference, call));
-    ("DELETE", ["configs", reference]): Admin, Command(no_content), Cluster
+    ("DELETE", ["configs", reference]): Deploy(Filtered), Command(no_content), Cluster
         => Parsed(|api, _| secrets::remove(api, ObjectKind::Config, reference));
-    ("POST", ["peer", "configs", reference, "renew"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "configs", reference, "renew"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, call| secrets::renew(api, ObjectKind::Config, reference, call));
 
     // Trust. A proof of identity is only for the socket, because a client on another machine could
@@ -247,9 +282,9 @@ routes! {
         => Parsed(|api, _| dashboard::rotate_metrics_token(api));
 
     // HTTPS
-    ("GET", ["peer", "routes"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "routes"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| https::routes(api, call));
-    ("GET", ["peer", "tls", "certificates"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "tls", "certificates"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| https::certificates(api));
     ("PUT", ["peer", "tls", "certificates", name]): Admin, Command(updated), Cluster
         => Parsed(|api, call| https::add(api, name, call));
@@ -257,31 +292,31 @@ routes! {
         => Parsed(|api, _| https::remove(api, name));
     ("POST", ["peer", "tls", "renew"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| https::renew(api, call));
-    ("GET", ["peer", "tls", "settings"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "tls", "settings"]): Read(Public), Read, Cluster
         => Parsed(|api, _| https::settings(api));
     ("POST", ["peer", "tls", "settings"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| https::update_settings(api, call));
 
     // Volumes
-    ("GET", ["peer", "volumes"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "volumes"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| volumes::list(api, call));
-    ("GET", ["peer", "volumes", name]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "volumes", name]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| volumes::inspect(api, name));
-    ("DELETE", ["peer", "volumes", name]): Admin, Command(updated), Cluster
+    ("DELETE", ["peer", "volumes", name]): Deploy(Volume), Command(updated), Cluster
         => Parsed(|api, _| volumes::delete(api, name));
-    ("GET", ["peer", "deletion-plan"]): Admin, Read, Cluster
+    ("GET", ["peer", "deletion-plan"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| volumes::plan_deletion(api, call));
-    ("GET", ["peer", "deletions"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "deletions"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| volumes::list_deletions(api));
-    ("POST", ["peer", "volumes", name, "release"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "volumes", name, "release"]): Deploy(Volume), Command(updated), Cluster
         => Parsed(|api, call| volumes::release(api, name, call));
-    ("POST", ["peer", "volumes", name, "move"]): Admin, Steps, Cluster
+    ("POST", ["peer", "volumes", name, "move"]): Deploy(Volume), Steps, Cluster
         => Parsed(|api, call| volumes::move_to_node(api, name, call));
-    ("POST", ["peer", "volumes", name, "failover"]): Admin, Steps, Cluster
+    ("POST", ["peer", "volumes", name, "failover"]): Deploy(Volume), Steps, Cluster
         => Parsed(|api, call| volumes::fail_over(api, name, call));
-    ("POST", ["peer", "volumes", name, "export"]): Admin, ReadOrSteps, Cluster
+    ("POST", ["peer", "volumes", name, "export"]): Deploy(Volume), ReadOrSteps, Cluster
         => Parsed(|api, call| volumes::export(api, name, call));
-    ("POST", ["peer", "volumes", name, "import"]): Admin, Steps, Cluster
+    ("POST", ["peer", "volumes", name, "import"]): Deploy(Volume), Steps, Cluster
         => Raw(|api, request| volumes::import(api, name, request));
     ("GET", ["peer", "nodes", id, "volume-moves"]): Admin, Read, Cluster
         => Parsed(|api, _| volumes::plan_drain(api, id));
@@ -301,35 +336,35 @@ routes! {
         => Parsed(|api, _| backups::back_up_cluster(api, name));
     ("POST", ["peer", "repos", name, "cluster-policy"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| backups::schedule_cluster(api, name, call));
-    ("GET", ["peer", "repo-operations", id]): Admin, Read, Cluster
+    ("GET", ["peer", "repo-operations", id]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, _| backups::operation(api, id));
-    ("POST", ["peer", "repo-operations", id, "cancel"]): Admin, Command(updated), Cluster
+    ("POST", ["peer", "repo-operations", id, "cancel"]): Deploy(Filtered), Command(updated), Cluster
         => Parsed(|api, _| backups::cancel(api, id));
-    ("POST", ["peer", "volumes", name, "backup"]): Admin, Command(created), Cluster
+    ("POST", ["peer", "volumes", name, "backup"]): Deploy(Volume), Command(created), Cluster
         => Parsed(|api, call| backups::back_up_volume(api, name, call));
-    ("GET", ["peer", "snapshots"]): Admin, Read, Cluster
+    ("GET", ["peer", "snapshots"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| backups::snapshots(api, call));
-    ("POST", ["peer", "snapshots", id, "export"]): Admin, Read, Cluster
+    ("POST", ["peer", "snapshots", id, "export"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| backups::export(api, id, call));
-    ("GET", ["peer", "restore-plan"]): Admin, Read, Cluster
+    ("GET", ["peer", "restore-plan"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| backups::plan_restore(api, call));
-    ("POST", ["peer", "restore"]): Admin, Steps, Cluster
+    ("POST", ["peer", "restore"]): Deploy(Filtered), Steps, Cluster
         => Parsed(|api, call| backups::restore(api, call));
 
     // Images
-    ("GET", ["peer", "images"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "images"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| images::list(api));
-    ("POST", ["peer", "images", "push"]): Admin, Steps, Cluster
+    ("POST", ["peer", "images", "push"]): Deploy(Filtered), Steps, Cluster
         => Parsed(|api, call| images::push(api, call));
-    ("POST", ["peer", "images", "layers"]): Admin, Read, Cluster
+    ("POST", ["peer", "images", "layers"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| images::known_layers(api, call));
-    ("DELETE", ["peer", "images", name @ ..]): Admin, Command(updated), Cluster
+    ("DELETE", ["peer", "images", name @ ..]): Deploy(Image), Command(updated), Cluster
         => Parsed(|api, _| images::remove(api, &name.join("/")));
-    ("POST", ["peer", "images", "upload"]): Admin, Steps, Cluster
+    ("POST", ["peer", "images", "upload"]): Deploy(Filtered), Steps, Cluster
         => Raw(|api, request| images::upload(api, request));
 
     // Alerts
-    ("GET", ["peer", "alerts"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "alerts"]): Read(Unlimited), Read, Cluster
         => Parsed(|api, _| alerts::active(api));
     ("GET", ["peer", "receivers"]): Admin, Read, Cluster
         => Parsed(|api, _| alerts::list(api));
@@ -343,25 +378,25 @@ routes! {
     // The cluster network and the routing mesh
     ("GET", ["peer", "network", "check"]): Admin, Local, Cluster
         => Parsed(|api, _| cluster_network::check(api));
-    ("GET", ["peer", "network", "settings"]): AllRedacted, Read, Cluster
+    ("GET", ["peer", "network", "settings"]): Read(Public), Read, Cluster
         => Parsed(|api, _| cluster_network::settings(api));
     ("POST", ["peer", "network", "settings"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| cluster_network::update_settings(api, call));
-    ("GET", ["peer", "mesh"]): AllRedacted, Local, ThisFullNode
+    ("GET", ["peer", "mesh"]): Read(Unlimited), Local, ThisFullNode
         => Parsed(|api, _| ports::mesh(api));
 
     // Networks. Each belongs either to the cluster or to the engine, so the handler decides.
-    ("GET", ["networks"]): AllRedacted, Read, ClusterAndEngine, standby Forward
+    ("GET", ["networks"]): Read(Filtered), Read, ClusterAndEngine, standby Forward
         => Raw(|api, request| networks::list(api, request));
-    ("GET", path @ ["networks", network]): AllRedacted, Read, ClusterAndEngine, standby Forward
+    ("GET", path @ ["networks", network]): Read(Filtered), Read, ClusterAndEngine, standby Forward
         => Raw(|api, request| networks::inspect(api, path, network, request));
     ("POST", path @ ["networks", "create"]):
-        Admin, CommandOrLocal(network_created), ClusterAndEngine, standby Forward
+        Deploy(Filtered), CommandOrLocal(network_created), ClusterAndEngine, standby Forward
         => Raw(|api, request| networks::create(api, path, request));
     ("POST", ["networks", "prune"]): Admin, ReadOrSteps, ClusterAndEngine, standby Forward
         => Raw(|api, request| networks::prune(api, request));
     ("DELETE", path @ ["networks", network]):
-        Admin, CommandOrLocal(no_content), ClusterAndEngine, standby Forward
+        Deploy(Filtered), CommandOrLocal(no_content), ClusterAndEngine, standby Forward
         => Raw(|api, request| networks::delete(api, path, network, request));
     ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]):
         Admin, Local, AnyNode, standby Forward
@@ -376,29 +411,43 @@ routes! {
         => Raw(|api, request| networks::forward(api, path, request));
 
     // Events
-    ("GET", ["events"]): AllUnredacted, Local, ClusterAndEngine, standby Forward
+    ("GET", ["events"]): Watch(Filtered), Local, ClusterAndEngine, standby Forward
         => Raw(|api, request| events::stream(api, request));
     (_, path @ ["events", ..]): Admin, Local, ClusterAndEngine, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));
 
     // The engine. The router first sends a request for a task of another node to that node.
-    ("GET", path @ ["containers", "json"]): AllRedacted, Local, ThisNode, standby Forward
+    ("GET", path @ ["containers", "json"]): Read(Unlimited), Local, ThisNode, standby Forward
         => Engine(|api, request| engine::query_containers(api, path, request));
-    ("GET", path @ ["containers", _, "json"]): AllRedacted, Local, ThisNode, standby Forward
+    ("GET", path @ ["containers", _, "json"]): Read(Task), Local, ThisNode, standby Forward
         => Engine(|api, request| engine::query_containers(api, path, request));
-    ("GET", path @ ["containers", _, "stats"]): AllUnredacted, Local, ThisNode, standby Forward
+    ("GET", path @ ["containers", _, "stats"]): Watch(Task), Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("GET", path @ ["containers", _, "top" | "logs"]): Debug(Task), Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("GET" | "HEAD" | "PUT", path @ ["containers", _, "archive"]):
+        Debug(Task), Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("POST", path @ ["containers", _, "exec" | "attach" | "resize"]):
+        Debug(Task), Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("POST", path @ ["exec", _, "start" | "resize"]): Debug(Task), Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("GET", path @ ["exec", _, "json"]): Debug(Task), Local, ThisNode, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));
     ("POST", path @ ["containers", "create"]): Admin, Local, ThisNode, standby Forward
         => Engine(|api, request| engine::create_container(api, path, request));
     ("POST", path @ ["containers", container, "start" | "restart"]):
         Admin, Local, ThisNode, standby Forward
         => Engine(|api, request| engine::start_container(api, path, container, request));
-    ("GET", path @ ["images", "json"]): AllRedacted, Local, ThisNode, standby Forward
+    ("GET", path @ ["images", "json"]): Read(Unlimited), Local, ThisNode, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));
     ("DELETE", path @ ["volumes", name]): Admin, Local, ThisNode, standby Forward
         => Engine(|api, request| engine::remove_volume(api, path, name, request));
-    ("GET", path @ ["distribution", ..]): Admin, Read, Registry, standby Forward
+    ("GET", path @ ["distribution", _, .., "json"]): Deploy(Image), Read, Registry, standby Forward
         => Engine(|api, request| engine::look_up_image(api, path, request));
+    ("GET", path @ ["distribution", ..]): Admin, Read, Registry, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
     (_, path @ ["distribution", ..]): Admin, Local, Registry, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));
 }

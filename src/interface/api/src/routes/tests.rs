@@ -32,9 +32,9 @@ fn routes_that_work_without_quorum_have_no_barrier() {
 #[test]
 fn row_open_to_all_clients_changes_nothing() {
     for row in ROWS {
-        if matches!(
+        if !matches!(
             row.route.permission,
-            Permission::Admin | Permission::AdminOnSocket
+            Permission::Read(_) | Permission::Watch(_)
         ) {
             continue;
         }
@@ -94,7 +94,7 @@ fn unlisted_request_under_agent_path_reaches_no_handler() {
 #[test]
 fn unlisted_request_for_engine_is_closed_to_readers_and_relays() {
     for line in [
-        "GET containers/a/logs",
+        "GET containers/a/export",
         "HEAD containers/json",
         "POST build",
     ] {

@@ -427,7 +427,7 @@ async fn read_only_client_reaches_no_other_node() {
             .extensions_mut()
             .insert(axum::extract::ConnectInfo(Caller {
                 actor,
-                role,
+                grant: peer_model::trust::grant::Grant::of_role(role),
                 relay: None,
                 certificate: None,
             }));

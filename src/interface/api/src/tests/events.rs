@@ -67,6 +67,7 @@ fn emit_event(events: &EventLog, id: &str) {
         action: "update",
         id: id.to_owned(),
         attributes,
+        stack: None,
     };
     events.add([event]);
 }

@@ -109,7 +109,7 @@ async fn read_only_client_only_lists_runs() {
     ] {
         let caller = Caller {
             actor: Actor::agent(),
-            role: ClientRole::Read,
+            grant: peer_model::trust::grant::Grant::of_role(ClientRole::Read),
             relay: None,
             certificate: None,
         };

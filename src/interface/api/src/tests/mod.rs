@@ -207,9 +207,10 @@ impl Server {
         let deps = ApiDependencies {
             logs: Arc::new(FakeLogs),
             events: events.clone(),
-            dashboard_link: Some(std::sync::Arc::new(|| {
-                "http://127.0.0.1:7373/#token=t".to_owned()
-            })),
+            dashboard: Some(crate::Dashboard {
+                link: std::sync::Arc::new(|| "http://127.0.0.1:7373/#token=t".to_owned()),
+                routes: axum::Router::new(),
+            }),
             mesh: Arc::new(mesh),
             routers: Arc::new(FakeRouters),
             doctor: Arc::new(HealthyNodes),

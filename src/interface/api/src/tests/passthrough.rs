@@ -6,11 +6,10 @@ use super::views::CLUSTER;
 use crate::tls_listener::serve_client;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
-use peer_identity::certs::ClientIdentity;
 use peer_model::ids::ObjectId;
 use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
-use peer_model::trust::access::{ClientCertificate, ClientRole};
+use peer_model::trust::access::{ClientCertificate, ClientIdentity, ClientRole};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -472,7 +471,11 @@ async fn attach_ends_when_certificate_is_revoked() {
 #[tokio::test]
 async fn client_is_refused_with_another_key_or_after_expiry() {
     let server = Server::start(None).await;
-    let check = async |client| crate::handlers::trust::clients::role_of(&server.api, &client).await;
+    let check = async |client| {
+        crate::handlers::trust::clients::grant_of(&server.api, &client)
+            .await
+            .map(|it| it.role)
+    };
     let ann = add_client(&server, "ann", NEVER).await;
     assert_eq!(check(ann.clone()).await, Ok(ClientRole::Admin));
     let other_key = ClientIdentity {

@@ -1,6 +1,6 @@
 //! Serves the requests of one authenticated client of the TCP API.
 //!
-//! The client's role is read again for each request. The connection is closed once the client's
+//! The client's grant is read again for each request. The connection is closed once the client's
 //! certificate is revoked or this node becomes a worker.
 
 use super::Source;
@@ -16,9 +16,9 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use peer_identity::certs::ClientIdentity;
 use peer_model::audit::Actor;
-use peer_model::trust::access::ClientRole;
+use peer_model::trust::access::ClientIdentity;
+use peer_model::trust::grant::Grant;
 use peer_operations::engine_proxy::UpgradeTracker;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(crate) async fn serve_client<S>(
 {
     let client = Arc::new(client);
     let (upgrades, mut all_closed) = UpgradeTracker::new();
-    let cancel_upgrades = upgrades.cancel.clone();
+    let _cancel_upgrades = upgrades.cancel.clone().drop_guard();
 
     let context = ClientContext {
         api: api.clone(),
@@ -66,7 +66,6 @@ pub(crate) async fn serve_client<S>(
     tokio::select! {
         () = serving => {}
         reason = wait_for_loss_of_access(&api, &client, check_interval) => {
-            cancel_upgrades.cancel();
             tracing::warn!(client = client.name, "closed an API connection: {reason}");
         }
     }
@@ -82,10 +81,10 @@ struct ClientContext {
 }
 
 impl ClientContext {
-    /// Routes one request, with the role that the client has at this moment.
+    /// Routes one request, with the grant that the client has at this moment.
     async fn respond(self, mut request: Request) -> Response {
-        let role = match current_role(&self.api, &self.client).await {
-            Ok(role) => role,
+        let grant = match current_grant(&self.api, &self.client).await {
+            Ok(grant) => grant,
             Err(error) => return error.into_response(),
         };
 
@@ -94,7 +93,7 @@ impl ClientContext {
                 client: self.client.name.clone(),
                 source: self.source.to_string(),
             },
-            role,
+            grant,
             relay: self.source.relay,
             certificate: Some(self.client),
         };
@@ -105,12 +104,12 @@ impl ClientContext {
     }
 }
 
-/// Returns the client's current role. A node that was demoted serves no client itself.
-async fn current_role(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
+/// Returns the client's current grant. A node that was demoted serves no client itself.
+async fn current_grant(api: &Api, client: &ClientIdentity) -> Result<Grant, ApiError> {
     if api.agent.is_worker() {
         Err(access::not_a_manager())
     } else {
-        clients::role_of(api, client).await
+        clients::grant_of(api, client).await
     }
 }
 
@@ -128,8 +127,8 @@ async fn wait_for_loss_of_access(
         }
 
         // Any other error is a failure of this node, and not a decision about the client.
-        let role = clients::role_of(api, client).await;
-        if role.is_err_and(|error| error.status == StatusCode::FORBIDDEN) {
+        let grant = clients::grant_of(api, client).await;
+        if grant.is_err_and(|error| error.status == StatusCode::FORBIDDEN) {
             return "the client certificate was revoked or has expired";
         }
     }

@@ -248,7 +248,13 @@ async fn report_unknown_volumes(
 ) -> Result<(), CliError> {
     let known: BTreeSet<&String> = known.iter().map(|volume| &volume.name).collect();
 
-    for Repo { name, .. } in client.get::<Vec<Repo>>("/peer/repos").await? {
+    // Only an administrator may list the repositories, or restore a volume that no stack has.
+    let repositories = match client.get::<Vec<Repo>>("/peer/repos").await {
+        Err(error) if error.is_forbidden() => Vec::new(),
+        listed => listed?,
+    };
+
+    for Repo { name, .. } in repositories {
         let Ok(snapshots) = fetch_snapshots(Some(&name), None, client).await else {
             console.warn(&format!(
                 "cannot list the snapshots in {name}; for the reason, run \

@@ -3,13 +3,16 @@
 //! It also records two headers of each response: the index that the cluster's log has reached, and
 //! whether the response is *stale*, which means that no quorum has confirmed the agent's state.
 
-use super::message::{RequestBody, connection_lost, error_from_response, read_text};
+use super::message::{RequestBody, build_request, connection_lost, error_from_response, read_text};
 use super::{ApiError, ApiResult, Client, connect_error, parse_socket_path};
+use crate::credential::{self, CREDENTIAL_ENV};
 use crate::error::CliError;
 use crate::remote::{RemoteAgent, TlsFiles};
 use crate::ssh::SshAgent;
-use hyper::body::Incoming;
-use hyper::{Request, Response};
+use http_body_util::{Either, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use peer_api_types::{LOG_INDEX_HEADER, STALE_HEADER};
 use std::path::{Path, PathBuf};
@@ -57,6 +60,11 @@ impl Transport {
                 "{source} {host}: TLS options cannot be used with {kind}"
             ))
             .hint("--tlscacert, --tlscert and --tlskey require -H tcp://HOST:PORT"));
+        }
+
+        if host.contains(",ssh://") || host.contains(",tcp://") {
+            let message = format!("{source} {host}: only tcp:// addresses can form a list");
+            return Err(CliError::usage(message).hint("name one address, or use a credential"));
         }
 
         match ssh_address {
@@ -107,6 +115,9 @@ impl Client {
         if response.headers().contains_key(STALE_HEADER) {
             self.notify(|console| console.warn_once(STALE_WARNING));
             self.lock_stale_since().get_or_insert_with(Instant::now);
+            if let Transport::Remote(remote) = &self.transport {
+                remote.prefer_next();
+            }
         } else {
             *self.lock_stale_since() = None;
         }
@@ -115,6 +126,40 @@ impl Client {
         }
 
         Ok((response, connection))
+    }
+
+    /// Passes on a browser's request, and returns the agent's response, whatever its status.
+    pub(crate) async fn relay(
+        &self,
+        method: Method,
+        path: &str,
+        json: Bytes,
+    ) -> ApiResult<Response<Incoming>> {
+        let mut request = build_request(method, path, None, None)?;
+        if !json.is_empty() {
+            let content_type = HeaderValue::from_static("application/json");
+            request.headers_mut().insert(CONTENT_TYPE, content_type);
+            *request.body_mut() = Either::Left(Full::new(json));
+        }
+
+        // The connection ends with the response's body.
+        let (response, _connection) = self.open(request).await?;
+        Ok(response)
+    }
+
+    /// Fails if a credential is set that this client would ignore. It would then have all rights.
+    pub(crate) fn check_credential_is_used(&self) -> Result<(), CliError> {
+        let is_set = credential::from_environment().is_some_and(|text| !text.is_empty());
+        if !is_set || matches!(self.transport, Transport::Remote(_)) {
+            return Ok(());
+        }
+
+        Err(CliError::usage(format!(
+            "{CREDENTIAL_ENV} is set, but applies only to tcp:// addresses"
+        ))
+        .hint(format!(
+            "set PEER_HOST=tcp://NODE:2376, or unset {CREDENTIAL_ENV}"
+        )))
     }
 
     async fn connect(&self) -> Result<Box<dyn AsyncStream>, CliError> {

@@ -77,6 +77,11 @@ impl ApiError {
         matches!(self, Self::Rejected { status: 404, .. })
     }
 
+    /// Returns true for HTTP 403.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Rejected { status: 403, .. })
+    }
+
     /// Returns true if another client changed the object between this client's read and write.
     pub fn is_out_of_sequence(&self) -> bool {
         self.is(ErrorCode::OutOfSequence)

@@ -36,7 +36,9 @@ use connection::Transport;
 use hyper::Method;
 use message::{build_request, into_command, json_body, with_timeout};
 use parking_lot::{Mutex, MutexGuard};
+use peer_api_types::WhoAmI;
 use peer_model::ticket::Ticket;
+use peer_model::trust::access::ClientRole;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -187,6 +189,25 @@ impl Client {
     /// Returns whether a flag or an environment variable selected the agent.
     pub(crate) fn has_explicit_host(&self) -> bool {
         self.host_source.is_some()
+    }
+
+    /// Returns this client's name and rights, or `None` if the agent is too old to limit clients.
+    pub(crate) async fn who_am_i(&self) -> ApiResult<Option<WhoAmI>> {
+        match self.get("/peer/whoami").await {
+            Ok(client) => Ok(Some(client)),
+            Err(error) if error.is_not_found() || error.is_forbidden() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns true unless this client has a certificate with a lesser role.
+    pub(crate) async fn is_admin(&self) -> ApiResult<bool> {
+        if !matches!(self.transport, Transport::Remote(_)) {
+            return Ok(true);
+        }
+
+        let client = self.who_am_i().await?;
+        Ok(client.is_none_or(|client| client.scope.role == ClientRole::Admin.as_str()))
     }
 
     /// Sends a GET request and parses the response.

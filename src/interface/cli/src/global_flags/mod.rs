@@ -49,7 +49,7 @@ fn host_arg(command: &clap::Command, is_root: bool) -> Arg {
         .value_name("AGENT")
         .value_parser(ValueParser::string())
         .help(
-            "Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT \
+            "Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT[,...] \
              [env: PEER_HOST]",
         )
         .help_heading("Global options")

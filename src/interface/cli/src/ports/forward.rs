@@ -35,7 +35,7 @@ Examples:
 /// Forward local TCP ports to a task of a service, on any node
 ///
 /// The task's port does not have to be published. Each connection goes to a task that is running at
-/// that time. The command runs until you press Ctrl-C. It needs the admin role, and the audit log
+/// that time. The command runs until you press Ctrl-C. It needs the role debug, and the audit log
 /// records the access.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

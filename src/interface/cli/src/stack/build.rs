@@ -83,8 +83,15 @@ pub async fn provide_images(
     // An image that only serves as the base of another one is not pushed.
     images.retain(|name, _| is_deployed(name, stack));
 
+    let is_admin = client.is_admin().await?;
     let mut ids = BTreeMap::new();
-    for (name, image) in images {
+    for (built_name, image) in images {
+        let name = if is_admin {
+            built_name.clone()
+        } else {
+            stack.own_name(&built_name)
+        };
+
         let digest = if args.dry_run {
             image.id_in_cluster().await.map_err(|error| {
                 CliError::new(format!("cannot read the local image {name}: {error}"))
@@ -92,7 +99,7 @@ pub async fn provide_images(
         } else {
             push(&name, &image, is_quiet, client, console).await?
         };
-        pin(stack, &name, &digest, &image);
+        pin(stack, &built_name, &format!("{name}@{digest}"), &image);
         ids.insert(name, image.id);
     }
 
@@ -183,8 +190,8 @@ async fn push(
     }
 }
 
-/// Pins the users of the image `name` to `digest`, and its services to nodes of its platform.
-fn pin(stack: &mut Stack, name: &str, digest: &str, image: &LocalImage) {
+/// Pins the users of the image `name` to `reference`, and its services to nodes of its platform.
+fn pin(stack: &mut Stack, name: &str, reference: &str, image: &LocalImage) {
     for service in &mut stack.services {
         if service.spec.image() == name {
             let placement = service.spec.task_mut().placement.get_or_insert_default();
@@ -195,7 +202,7 @@ fn pin(stack: &mut Stack, name: &str, digest: &str, image: &LocalImage) {
             }]);
         }
 
-        service.replace_image(name, &format!("{name}@{digest}"));
+        service.replace_image(name, reference);
     }
 }
 

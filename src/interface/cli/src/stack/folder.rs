@@ -49,7 +49,7 @@ pub async fn provide_local_parts(
         deployed.insert(name.clone(), mounts_of(&service.spec).to_vec());
     }
 
-    let paths = paths::replace_paths(stack, &project, &deployed)?;
+    let mut paths = paths::replace_paths(stack, &project, &deployed)?;
     check_project(stack)?;
     check_architectures(stack, &client.get::<Vec<Node>>("/nodes").await?)?;
     check_external_volumes(stack, client).await?;
@@ -61,7 +61,7 @@ pub async fn provide_local_parts(
     // A mask is a volume that only hid a part of a mounted source folder. It is needless once that
     // mount is `left_out`.
     let masks = masks::remove_masks(stack, &paths.left_out, &image_ids).await?;
-    content::provide_content(&paths.contents, stack, build.dry_run, client, console).await?;
+    content::provide_content(&mut paths.contents, stack, build.dry_run, client, console).await?;
 
     for line in paths.lines.iter().chain(&masks) {
         console.line(&format!("Path {line}"))?;

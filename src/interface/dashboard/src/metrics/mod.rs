@@ -25,6 +25,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use peer_api::ApiResult;
 use peer_core::Core;
+use peer_core::io::RequestError;
+use peer_core::permissions::Territory;
 use peer_core::view::{HealthView, HostCertificateView, RunSummary};
 use peer_model::https::host::HostName;
 use peer_model::nodes::disk::DiskSpace;
@@ -74,6 +76,48 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         .authorizer
         .authorize_metrics(&headers, has_metrics_token)?;
 
+    let territory = dashboard.agent.territory().await?;
+    let scrape = match territory.filter(|it| it.grant().is_limited()) {
+        Some(territory) => scrape_stacks(&dashboard, &territory).await?,
+        None => scrape_all(&dashboard).await?,
+    };
+    Ok(([(CONTENT_TYPE, OPENMETRICS)], scrape.encode()).into_response())
+}
+
+/// Returns the metrics of a client's stacks. The others describe the node, or sum over all stacks.
+async fn scrape_stacks(
+    dashboard: &DashboardState,
+    territory: &Territory,
+) -> Result<Scrape, RequestError> {
+    let snapshot = dashboard.agent.snapshot(SnapshotScope::STATUS).await?;
+    let certificates = dashboard.agent.https_snapshot().await?.host_certificates;
+
+    let mut runs = dashboard
+        .agent
+        .query(|core| core.query().run_summaries())
+        .await?;
+    runs.retain(|summary| territory.sees_service(&summary.name));
+    let mut traffic = dashboard.mesh.view().routes;
+    traffic.retain(|stats| territory.sees_service(&stats.service));
+
+    let mut scrape = Scrape::new();
+    add_objects(&mut scrape, &snapshot, &runs);
+    routes::traffic(&mut scrape, &traffic);
+    routes::certificates(&mut scrape, &certificates);
+    Ok(scrape)
+}
+
+/// Adds the metrics of the nodes, services and volumes in `snapshot`.
+fn add_objects(scrape: &mut Scrape, snapshot: &Snapshot, runs: &[RunSummary]) {
+    sampled::cluster(scrape, snapshot);
+    canary::releases(scrape, &snapshot.services);
+    jobs::scheduled(scrape, runs);
+    sampled::volumes(scrape, snapshot);
+    standby::add(scrape, snapshot);
+    backups::add(scrape, snapshot);
+}
+
+async fn scrape_all(dashboard: &DashboardState) -> Result<Scrape, RequestError> {
     let CoreSample {
         snapshot,
         health,
@@ -87,12 +131,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     let mesh = dashboard.mesh.view();
 
     let mut scrape = Scrape::new();
-    sampled::cluster(&mut scrape, &snapshot);
-    canary::releases(&mut scrape, &snapshot.services);
-    jobs::scheduled(&mut scrape, &runs);
-    sampled::volumes(&mut scrape, &snapshot);
-    standby::add(&mut scrape, &snapshot);
-    backups::add(&mut scrape, &snapshot);
+    add_objects(&mut scrape, &snapshot, &runs);
     backups::add_cluster(&mut scrape, &cluster_backups);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
@@ -115,6 +154,5 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     dashboard.recorder.add_to(&mut scrape);
     sampled::images(&mut scrape);
     sampled::process(&mut scrape);
-
-    Ok(([(CONTENT_TYPE, OPENMETRICS)], scrape.encode()).into_response())
+    Ok(scrape)
 }

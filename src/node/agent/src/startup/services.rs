@@ -14,7 +14,7 @@ use crate::{
 use peer_api::events::EventLog;
 use peer_api::relay::Relay;
 use peer_api::tls_listener::TlsServer;
-use peer_api::{Api, ApiDependencies, DashboardLink, ModeSwitch};
+use peer_api::{Api, ApiDependencies, Dashboard, ModeSwitch};
 use peer_core::io::MeshEvent;
 use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{DashboardSources, MetricsRecorder, NoticeCounters};
@@ -164,12 +164,12 @@ impl Startup {
             stop.clone(),
         )
         .await?;
-        let dashboard_link =
-            dashboard.map(|server| dashboard::link(server, self.addr, handle.clone()));
-        let dashboard_url = dashboard_link.as_ref().map(|link| link());
+        let dashboard =
+            dashboard.map(|server| dashboard::for_api(server, self.addr, handle.clone()));
+        let dashboard_url = dashboard.as_ref().map(|dashboard| (dashboard.link)());
 
         // The API, on TCP, on the read-only sockets of tasks and on the agent's socket.
-        let dependencies = self.api_dependencies(&components, &observers, net, dashboard_link);
+        let dependencies = self.api_dependencies(&components, &observers, net, dashboard);
         let backups = dependencies.backups.clone();
         components
             .services
@@ -181,8 +181,15 @@ impl Startup {
             dependencies,
             stop.clone(),
         );
-        let tls_server =
-            api_tls::start(config, self.addr, api.clone(), relay, handle.clone()).await?;
+        let tls_server = api_tls::start(
+            config,
+            self.addr,
+            api.clone(),
+            relay,
+            handle.clone(),
+            stop.clone(),
+        )
+        .await?;
         if let Some(connections) = read_only_connections {
             task::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
         }
@@ -384,7 +391,7 @@ impl Startup {
         components: &Components,
         observers: &Observers,
         net: &Net,
-        dashboard_link: Option<DashboardLink>,
+        dashboard: Option<Dashboard>,
     ) -> ApiDependencies {
         let services = &components.services;
         let containers = Arc::new(services.containers.clone());
@@ -398,7 +405,7 @@ impl Startup {
         ApiDependencies {
             logs: Arc::new(services.logs.clone()),
             events: observers.events.clone(),
-            dashboard_link,
+            dashboard,
             containers,
             forwards: Some(services.forwards.clone()),
             mesh: components.mesh.clone(),

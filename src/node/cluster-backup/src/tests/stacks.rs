@@ -73,9 +73,14 @@ fn release(number: u64, cause: Cause, outcome: Outcome) -> BackupRelease {
         changes: Vec::new(),
         failures: Vec::new(),
         notes: vec!["note".into()],
+        grant: None,
     };
     let manifest = r#"{"Source":"files"}"#.into();
-    BackupRelease { release, manifest }
+    BackupRelease {
+        release,
+        manifest,
+        grant: None,
+    }
 }
 
 fn sample_with_stack() -> Backup {

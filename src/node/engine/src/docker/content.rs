@@ -17,8 +17,8 @@ use bollard::models::{
     ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, ListVolumesOptionsBuilder, RemoveContainerOptions,
-    RemoveVolumeOptions,
+    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, ListVolumesOptionsBuilder,
+    RemoveContainerOptions, RemoveVolumeOptions,
 };
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
@@ -34,6 +34,8 @@ use std::time::Duration;
 const LABEL_NODE: &str = "peer.content.node";
 /// Volume label with the name of the container that mounts the volume.
 const LABEL_CONTAINER: &str = "peer.content.container";
+/// Go's `fs.ModeType`: the bits of a file's mode of which a regular file has none.
+const GO_FILE_TYPE_BITS: u32 = 0x8f28_0000;
 /// The time limit for removing orphans, which delays the agent's first list of containers.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -102,6 +104,7 @@ impl DockerEngine {
             };
             if content.is_file {
                 let file = self.volume_directory(&volume).await?.join(FILE_NAME);
+                self.check_regular_file(&volume).await?;
                 // A single file is bind-mounted from the volume. It has the helper's private
                 // SELinux label, and the engine relabels only volumes.
                 label_for_containers(&file);
@@ -119,6 +122,24 @@ impl DockerEngine {
             Arc::make_mut(&mut plan.spec).container.mounts[index] = local;
         }
 
+        Ok(())
+    }
+
+    /// Fails unless the single file in `volume` is a regular one. The engine resolves the source of
+    /// a bind mount on the node, so a link would mount any file of the node.
+    async fn check_regular_file(&self, volume: &str) -> Result<(), OpError> {
+        let options = ContainerArchiveInfoOptionsBuilder::default()
+            .path(&format!("/{CONTENT_DIR}/{FILE_NAME}"))
+            .build();
+        let client = self.client(CALL_TIMEOUT)?;
+        let stat = client
+            .get_container_archive_info(&helper_name(volume), Some(options))
+            .await;
+
+        let stat = stat.map_err(|error| to_op_error(&error))?;
+        if stat.file_mode & GO_FILE_TYPE_BITS != 0 {
+            return Err(refused("the project's file is not a regular file"));
+        }
         Ok(())
     }
 

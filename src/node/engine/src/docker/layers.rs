@@ -100,6 +100,18 @@ impl DockerEngine {
         best
     }
 
+    /// Returns true if the image `engine_id` is a version of `image`.
+    pub async fn is_version_of(&self, engine_id: &str, image: &str) -> bool {
+        let Ok(client) = self.client(CALL_TIMEOUT) else {
+            return false;
+        };
+
+        let inspected = client
+            .inspect_image(engine_id, None::<InspectImageOptions>)
+            .await;
+        inspected.is_ok_and(|found| has_repository_of(&found.repo_tags.unwrap_or_default(), image))
+    }
+
     async fn search_base(
         &self,
         image: &str,

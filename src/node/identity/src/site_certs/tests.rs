@@ -134,7 +134,9 @@ fn read_ignores_byte_order_marks() {
 #[test]
 fn read_refuses_a_client_certificate() {
     let ca = new_ca(None, NOW).unwrap();
-    let client = issue_client(&ca, "alice", NOW).unwrap().certified;
+    let client = issue_client(&ca, "alice", crate::certs::LEAF_LIFETIME, NOW)
+        .unwrap()
+        .certified;
 
     let result = read(&client.chain_pem, &client.key_pem);
     assert_eq!(result, Err(SiteCertError::NotForServers));

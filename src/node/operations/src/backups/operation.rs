@@ -330,6 +330,13 @@ impl<'a> OperationRun<'a> {
                 Snapshots::DumpAndCopy => vec![Consistency::Dump, Consistency::Live],
             };
 
+            let volume = target.volume().map(str::to_owned);
+            let finding = self
+                .context
+                .agent
+                .query(move |core| core.query().stack_of_volume(&volume?));
+            let stack = finding.await?;
+
             labels.extend(modes.into_iter().map(|consistency| SnapshotLabels {
                 content: content_of(target),
                 consistency,
@@ -339,6 +346,7 @@ impl<'a> OperationRun<'a> {
                 series: *series.get(target).unwrap_or(started),
                 is_scheduled: operation.is_scheduled,
                 started: *started,
+                stack: stack.clone(),
             }));
         }
         Ok(labels)

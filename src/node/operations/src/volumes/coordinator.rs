@@ -4,7 +4,7 @@ use super::VolumeError;
 use super::locks::NameLocks;
 use super::protocol::{Endpoint, Message, Request, VolumeNodes};
 use crate::AgentHandle;
-use crate::agent_handle::{ACTOR, current_actor};
+use crate::agent_handle::as_current_client;
 use peer_io_util::task;
 use std::io;
 use std::sync::Arc;
@@ -37,10 +37,10 @@ impl Coordinator {
         })
     }
 
-    /// Runs `task` in the background, with the current request's actor and span, until the agent
+    /// Runs `task` in the background, with the current request's client and span, until the agent
     /// stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = ACTOR.scope(current_actor(), task);
+        let task = as_current_client(task);
         task::spawn(
             self.stop
                 .clone()

@@ -13,6 +13,7 @@
 use super::VolumeError;
 use super::locks::NameGuard;
 use super::placement::services_of;
+use crate::agent_handle::LIMITS;
 use crate::volumes::Coordinator;
 use crate::{Snapshot, SnapshotScope};
 use peer_core::io::{BarrierKind, Request, RequestError, VolumeChange, WriteReceipt};
@@ -275,7 +276,9 @@ impl Holds {
     /// Tries to end each hold once, and keeps those that could not be ended.
     async fn try_resume(&mut self) {
         for (name, held) in std::mem::take(&mut self.held) {
-            if self.resume_volume(&name).await.is_err() {
+            // The hold must end even if the client's certificate was revoked in the meantime.
+            let resuming = LIMITS.scope(None, self.resume_volume(&name));
+            if resuming.await.is_err() {
                 self.held.insert(name, held);
             }
         }

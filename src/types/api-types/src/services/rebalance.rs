@@ -73,4 +73,7 @@ pub struct ClusterSettings {
     /// Whether a restarted full node needs the unlock key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autolock: Option<bool>,
+    /// The port on which every node serves the API over TCP, or 0 for none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_port: Option<u16>,
 }

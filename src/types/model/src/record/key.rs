@@ -71,6 +71,8 @@ pub enum Key {
     RebalancePolicy,
     /// The client of the TCP API with this name. Written by operators.
     ApiClient(String),
+    /// The port on which every node serves the TCP API, if they do. Written by operators.
+    ApiPort,
     /// The certificate authority of the TCP API. Written by operators.
     ApiCa,
     /// The key that encrypts the private keys of full nodes on their disks. Written by operators.

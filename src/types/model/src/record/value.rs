@@ -91,6 +91,8 @@ pub enum Value {
     RebalancePolicy(RebalancePolicy),
     /// Value of [`Key::ApiClient`].
     ApiClient(ApiClient),
+    /// Value of [`Key::ApiPort`].
+    ApiPort(u16),
     /// Value of [`Key::ApiCa`].
     ApiCa(ApiCa),
     /// Value of [`Key::UnlockKey`]. With `None`, autolock is off.
@@ -229,6 +231,7 @@ impl Key {
             | (Key::Attachments(_), Value::Attachments(_))
             | (Key::DiskPressure(_), Value::DiskPressure(_))
             | (Key::RebalancePolicy, Value::RebalancePolicy(_))
+            | (Key::ApiPort, Value::ApiPort(_))
             | (Key::ApiCa, Value::ApiCa(_))
             | (Key::AcmeSettings, Value::AcmeSettings(_))
             | (Key::AcmeState, Value::AcmeState(_))

@@ -9,6 +9,7 @@
 
 mod at_most_once;
 mod backups;
+mod baseline;
 mod canary;
 mod canonical;
 mod container;

@@ -7,6 +7,7 @@ use crate::record::{Key, RevisionId, Value};
 use crate::secrets::ObjectKind;
 use crate::services::progress::RolloutVerdict;
 use crate::time::WallTime;
+use crate::trust::grant::Grant;
 use crate::trust::sealed::Sealed;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -62,6 +63,11 @@ pub struct Release {
     pub failures: Vec<Failure>,
     /// Lines about the decisions that the files do not show.
     pub notes: Vec<String>,
+    /// The rights with which its changes are made, unless they are an administrator's.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 5, if it is set.
+    #[serde(skip)]
+    pub grant: Option<Grant>,
 }
 
 /// The reason for a release.

@@ -4,6 +4,7 @@
 //! No key that a member holds can admit another node once that member is removed.
 
 pub mod access;
+pub mod grant;
 pub mod sealed;
 mod tokens;
 

@@ -25,7 +25,10 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use features::{FeatureRule, RELEASES, binding_feature, revision_feature, service_feature};
+use features::{
+    API_PORT, FeatureRule, RELEASES, binding_feature, client_feature, revision_feature,
+    service_feature,
+};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -191,8 +194,9 @@ record_kinds! {
     13 => IngressNetwork, version 1, Feature::BASE;
     14 => Admission(node), version 1, Feature::BASE;
     15 => JoinToken(token), version 1, Feature::BASE;
-    20 => ApiClient(name), version 1, Feature::BASE;
+    20 => ApiClient(name), version 1, client_feature;
     21 => ApiCa, version 1, Feature::BASE;
+    22 => ApiPort, version 1, API_PORT;
     25 => UnlockKey, version 1, Feature::BASE;
     30 => FormerNode(node), version 1, Feature::BASE;
     35 => PushedImage(name), version 1, Feature::BASE;

@@ -61,7 +61,7 @@ pub(super) fn client_events(cluster: &ClusterState, name: &str) -> Vec<EventBuil
         return Vec::new();
     };
 
-    let action = if client.certificates.is_empty() {
+    let action = if client.credentials().next().is_none() {
         "revoke"
     } else {
         "issue"

@@ -66,6 +66,7 @@ impl Planner {
             | Key::EdgeSettings
             | Key::ApiClient(_)
             | Key::ApiCa
+            | Key::ApiPort
             | Key::PushedImage(_)
             | Key::AcmeSettings
             | Key::AcmeState

@@ -10,6 +10,7 @@
 
 use super::{AfterBarrier, OpenRequests, Stage};
 use crate::cluster::ClusterState;
+use crate::command::audit::Accessed;
 use crate::command::audit::AuditDraft;
 use crate::io::{RequestId, Warning, WarningCode};
 use peer_model::ids::CommandId;
@@ -72,7 +73,7 @@ impl OpenRequests {
 
         cluster.lease.force_recover(now.mono);
         if let Some(audit) = recovery.audit.take() {
-            audit.record_access("", cluster, now);
+            audit.record_access(Accessed::Cluster, cluster, now);
         }
         self.enter(id, Stage::Electing(recovery), now.mono + COMMIT_TIMEOUT);
     }

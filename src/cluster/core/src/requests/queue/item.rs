@@ -16,7 +16,6 @@ use peer_model::limits::{MAX_ERROR_CHARS, QUEUE_LIFETIME};
 use peer_model::record::Key;
 use peer_model::time::WallTime;
 use peer_model::trust::sealed::Sealed;
-use peer_model::wire::codec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -80,9 +79,7 @@ impl Item {
     ) -> Result<Self, RequestError> {
         let find_subject = definition.queue_subject.ok_or(QueueError::NotQueueable)?;
         let subject = Subject::new(find_subject(cluster)?);
-        let request = cluster
-            .keys
-            .seal(&seal_context(id), &codec::encode(command))?;
+        let request = cluster.keys.seal(&seal_context(id), &command.encode())?;
         let client = command.actor.as_ref().map(|actor| printable(&actor.client));
 
         Ok(Self {
@@ -114,7 +111,7 @@ impl Item {
         let bytes = keyring
             .open(&seal_context(self.command), self.sealed_request()?)
             .ok()?;
-        let command: Command = codec::decode(&bytes, bytes.len()).ok()?;
+        let command = Command::decode(&bytes, bytes.len()).ok()?;
         command.fingerprint
     }
 

@@ -19,9 +19,11 @@ use crate::command::audit::AuditDraft;
 use crate::command::versions::require_features;
 use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
+use crate::permissions::{self, Territory};
 use peer_model::secrets::ObjectKind;
 use peer_model::stacks::{Change, Release, Verb};
 use peer_model::time::Now;
+use std::cell::OnceCell;
 use versions::Lookups;
 
 /// An entry of the command log gets no further write once it has this size, or
@@ -39,6 +41,9 @@ pub struct Writer<'a> {
     draft: &'a Draft,
     /// Built at its first use, because most rounds of a release only wait.
     lookups: Option<Lookups>,
+    /// That of the release's grant. It is built at its first use too, and the release's own changes
+    /// do not make anything foreign.
+    territory: OnceCell<Territory>,
     /// The details of the changes so far.
     plan: Plan,
     /// The size of the trial when the current entry started.
@@ -57,6 +62,7 @@ impl<'a> Writer<'a> {
             release,
             draft,
             lookups: None,
+            territory: OnceCell::new(),
             plan: Plan::default(),
             now,
         }
@@ -94,16 +100,26 @@ impl<'a> Writer<'a> {
             .get_or_insert_with(|| Lookups::new(self.release, self.draft, self.trial.cluster))
     }
 
+    /// Returns the territory of the release's client, unless that is an administrator.
+    fn territory(&self) -> Option<&Territory> {
+        let grant = self.release.grant.as_ref()?;
+        let build = || Territory::new(grant.clone(), self.cluster());
+        Some(self.territory.get_or_init(build))
+    }
+
     /// Applies a valid write, whose warnings concern `part` of the files. `part` is a path such as
     /// `services.web`, or empty.
     fn apply(
         &mut self,
-        mut write: ValidatedWrite,
+        write: ValidatedWrite,
         change: Change,
         part: &str,
     ) -> Result<(), RequestError> {
+        self.territory();
         let cluster = &mut *self.trial.cluster;
 
+        let territory = self.territory.get();
+        let mut write = permissions::check_write(Ok(write), territory, cluster, self.now.wall)?;
         write.check_size()?;
         let bytes = encoded_len(&write.changes);
         if bytes > MAX_WRITE_BYTES {

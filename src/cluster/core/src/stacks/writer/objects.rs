@@ -79,6 +79,35 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Fails if the release's client may not use one of the manifest's networks.
+    pub fn check_networks(&self) -> Result<(), Refusal> {
+        for network in &self.draft.manifest.networks {
+            self.check_name(ObjectKind::Network, &network.name, network.spec.is_some())
+                .map_err(|error| Refusal::of_part(format!("networks.{}", network.key), error))?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the release's client may use an object's name. The files either declare that
+    /// object, or refer to an external one.
+    fn check_name(
+        &self,
+        kind: ObjectKind,
+        name: &str,
+        is_declared: bool,
+    ) -> Result<(), RequestError> {
+        let Some(territory) = self.territory() else {
+            return Ok(());
+        };
+        let external = territory.check_external(kind, name, self.cluster());
+
+        // A release never changes a network that exists, so the files may declare a shared one.
+        if !is_declared || (kind == ObjectKind::Network && external.is_ok()) {
+            return external;
+        }
+        territory.check_object_name(kind, name, Some(&self.release.stack), self.cluster())
+    }
+
     fn is_missing(&self, network: &ManifestNetwork) -> bool {
         find(ObjectKind::Network, &network.name, self.cluster()).is_none()
     }
@@ -148,6 +177,9 @@ impl Writer<'_> {
         let kind = ObjectKind::from(object.kind);
         let name = (kind, object.name.clone());
         let versions = self.lookups().versions_of(&name);
+        let part = format!("{}.{}", object.kind.plural(), object.key);
+        self.check_name(kind, &object.name, object.spec.is_some())
+            .map_err(|error| Refusal::of_part(part.clone(), error))?;
 
         // An object without a spec is external: the release only uses it.
         let Some(spec) = &object.spec else {
@@ -159,7 +191,6 @@ impl Writer<'_> {
             return Ok(object.version.clone());
         }
 
-        let part = format!("{}.{}", object.kind.plural(), object.key);
         let result = match self.reusable_version(object, &versions, earlier.get(&name)) {
             Some(version) => self.reuse(object, spec, &version, &part).map(|()| version),
             None => self.create_version(object, spec, content, versions.last(), &part),

@@ -106,13 +106,15 @@ impl Writer<'_> {
             return Ok(Restoration::Harmful(harm));
         }
 
+        let (spec_json, _) = canonical_json(&spec)?;
+        self.check_permitted(&spec_json)?;
+
         let mut validator = ServiceValidator::new(self.trial.cluster);
         validator.skip_hooks();
         // `None` after the id makes the write unconditional: there is no version to compare.
         let write = match target {
             Some(_) => validator.roll_back(old.id, None, target, self.now)?,
             None => {
-                let (spec_json, _) = canonical_json(&spec)?;
                 // The update has no new registry credentials, and creates no secret or config.
                 validator.update(old.id, None, spec_json, None, None, self.now)?
             }

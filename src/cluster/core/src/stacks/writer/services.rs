@@ -146,6 +146,15 @@ impl Writer<'_> {
         }
     }
 
+    /// Fails unless the release's client may give a service this spec. It precedes the validation,
+    /// whose errors could describe another stack.
+    pub(super) fn check_permitted(&self, spec_json: &str) -> Result<(), RequestError> {
+        match self.territory() {
+            Some(territory) => territory.check_spec(&spec::parse(spec_json)?, self.cluster()),
+            None => Ok(()),
+        }
+    }
+
     /// Adds the labels that describe this release.
     fn mark(&self, spec: &mut ServiceSpec, entry: &ManifestService) {
         let labels = spec.labels_mut();
@@ -169,12 +178,14 @@ impl Writer<'_> {
         }
 
         self.mark(&mut spec, entry);
+        let (spec_json, warnings) = canonical_json(&spec)?;
+        self.check_permitted(&spec_json)?;
+
         let mut validator = ServiceValidator::new(self.trial.cluster);
         if is_rollback {
             validator.skip_hooks();
         }
 
-        let (spec_json, warnings) = canonical_json(&spec)?;
         let write = validator.create(spec_json, entry.registry_auth.clone(), self.now)?;
         let created = self.apply_service(write.warn(warnings), Verb::Create, entry)?;
 
@@ -191,6 +202,7 @@ impl Writer<'_> {
     ) -> Result<Service, RequestError> {
         let (spec_json, warnings) = canonical_json(spec)?;
         let auth = entry.registry_auth.clone();
+        self.check_permitted(&spec_json)?;
 
         let mut validator = ServiceValidator::new(self.trial.cluster);
         let write = validator.update(old.id, None, spec_json, auth, None, self.now)?;

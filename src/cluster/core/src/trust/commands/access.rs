@@ -11,45 +11,85 @@ use crate::io::{RequestError, ResourceKind};
 use crate::trust::autolock;
 use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};
+use peer_model::spec::Protocol;
 use peer_model::time::Now;
 use peer_model::trust::access::{
-    ApiCa, ApiClient, ClientCertificate, MAX_CLIENT_CERTIFICATES, UnsealedApiCa,
+    ApiCa, ApiClient, Credential, MAX_CLIENT_CERTIFICATES, UnsealedApiCa,
 };
 use peer_store::Store;
 
 /// Defines the addition of a client's certificate.
-pub fn define_add_certificate(name: &str, certificate: ClientCertificate) -> Definition<'_> {
+pub fn define_add_credential(name: &str, credential: Credential) -> Definition<'_> {
     Definition::new("cert.issue", move |context| {
         let store = &context.cluster.store;
-        add_certificate(name.to_owned(), certificate, store, context.now)
+        add_credential(name.to_owned(), credential, store, context.now)
     })
 }
 
-/// Adds a certificate to a client's list, and drops the expired ones.
-fn add_certificate(
+/// Adds a certificate to a client's record, and drops the expired ones.
+fn add_credential(
     name: String,
-    certificate: ClientCertificate,
+    credential: Credential,
     store: &Store,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     let old = store.api_client(&name);
-    let listed = old.into_iter().flat_map(|client| &client.certificates);
-    let mut certificates: Vec<_> = listed
-        .filter(|listed| listed.expires > now.wall)
-        .copied()
-        .collect();
-    if certificates.len() >= MAX_CLIENT_CERTIFICATES {
+    let listed = old.into_iter().flat_map(ApiClient::credentials);
+    let valid = Vec::from_iter(listed.filter(|listed| listed.expires > now.wall));
+    if valid.len() >= MAX_CLIENT_CERTIFICATES {
         return Err(RequestError::TooManyCertificates { client: name });
     }
-    certificates.push(certificate);
 
-    let created = old.map_or(now.wall, |client| client.created);
-    Ok(write(ApiClient {
+    let mut client = ApiClient {
         name,
-        certificates,
-        created,
+        certificates: Vec::new(),
+        restricted: Vec::new(),
+        created: old.map_or(now.wall, |client| client.created),
         updated: now.wall,
-    }))
+    };
+    for credential in valid.into_iter().chain([credential]) {
+        match credential.to_unlimited() {
+            Some(certificate) => client.certificates.push(certificate),
+            None => client.restricted.push(credential),
+        }
+    }
+    Ok(write(client))
+}
+
+/// Defines a change of the port on which every node serves the TCP API.
+pub fn define_set_api_port(port: Option<u16>) -> Definition<'static> {
+    Definition::new("cluster.update", move |context| {
+        let cluster = &*context.cluster;
+        let Some(port) = port else {
+            return Ok(ValidatedWrite::delete(cluster.id, Key::ApiPort));
+        };
+
+        check_unpublished(port, &cluster.store)?;
+        Ok(ValidatedWrite::put(
+            cluster.id,
+            Key::ApiPort,
+            Value::ApiPort(port),
+        ))
+    })
+    .batchable()
+}
+
+/// Fails if a service publishes a TCP port, whose connections would never reach the API.
+fn check_unpublished(number: u16, store: &Store) -> Result<(), RequestError> {
+    for service in store.services() {
+        let mut ports = service
+            .ports
+            .iter()
+            .filter(|it| it.protocol == Protocol::Tcp);
+        if ports.any(|port| port.published == number) {
+            let reason = format!(
+                "service {} publishes port {number}: choose another",
+                service.name
+            );
+            return Err(RequestError::invalid_field("ApiPort", reason));
+        }
+    }
+    Ok(())
 }
 
 /// Defines the revocation of a client.
@@ -66,6 +106,7 @@ fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, Request
         .ok_or_else(|| RequestError::not_found(ResourceKind::Client, name))?;
     Ok(write(ApiClient {
         certificates: Vec::new(),
+        restricted: Vec::new(),
         updated: now.wall,
         ..old.clone()
     }))

@@ -12,10 +12,12 @@ use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::{Action, Context, Definition};
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, StandbyError};
+use crate::permissions::Subject;
 use crate::volumes::commands::{check_bind, check_not_held, find_binding};
 use crate::volumes::queries::{data_loss, unavailability};
 use peer_model::ids::NodeId;
 use peer_model::record::{Hlc, Key, Value};
+use peer_model::trust::access::ClientRole;
 use peer_model::volumes::standby::{
     CompleteStandby, CopyId, EpochOrigin, Replication, StandbyChange,
 };
@@ -40,6 +42,10 @@ pub fn define<'a>(volumes: &'a [(String, Hlc)], change: &'a StandbyChange) -> De
             changes,
         ))
     })
+    .open_to(
+        ClientRole::Deploy,
+        volumes.iter().map(|(name, _)| Subject::Volume(name)),
+    )
 }
 
 fn validate(

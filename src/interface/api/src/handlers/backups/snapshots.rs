@@ -6,13 +6,14 @@
 //! cluster's state, and is named `cluster` here.
 
 use super::with_timeout;
-use crate::handlers::volumes::{self, node_parameter, progress_response, standby};
+use crate::handlers::volumes::{self, node_parameter, progress_response, provenance, standby};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, wall_time};
 use axum::http::StatusCode;
 use peer_api_types::{BackupSnapshot, RestorePlan};
 use peer_core::io::{Request, RequestError};
+use peer_core::permissions::Territory;
 use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::volumes::is_valid_volume_name;
@@ -48,6 +49,8 @@ pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
     if !names.iter().all(|name| is_valid_volume_name(name)) {
         return Err(RequestError::InvalidVolumeName.into());
     }
+
+    provenance::check_volumes(api, names.iter().map(ToString::to_string).collect()).await?;
 
     let listing = Listing::read(api, call, names[0]).await?;
     let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
@@ -104,6 +107,8 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
         }
         ids.insert(name, id);
     }
+
+    provenance::check_volumes(api, ids.keys().map(ToString::to_string).collect()).await?;
 
     let listing = Listing::read(api, call, "").await?;
     let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
@@ -214,11 +219,20 @@ impl Listing {
     /// Lists all snapshots of the repository in the parameter `repo`, or else of the default one
     /// for `volume`. With an empty `volume`, the default is the cluster's only repository.
     async fn read(api: &Api, call: &ParsedRequest, volume: &str) -> Result<Self, ApiError> {
+        // The default repository would reveal that another stack has the volume.
+        let territory = api.agent.territory().await?;
+        let is_visible = territory.as_ref().is_none_or(|it| it.sees_volume(volume));
+        let volume = if is_visible { volume } else { "" };
+
         let name = call.query.text("repo").map(str::to_owned);
         let repository = open_repository(&api.agent, name, volume.to_owned()).await?;
 
         let restic = Restic::new(repository.access).await?;
-        let snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
+        let mut snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
+        if let Some(territory) = &territory {
+            snapshots.retain(|snapshot| is_own(snapshot, territory));
+        }
+
         let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
         Ok(Self {
             repository: repository.name,
@@ -267,6 +281,14 @@ impl Listing {
             },
         }
     }
+}
+
+/// Returns true if a client may read a snapshot. Its volume's name may have been another stack's.
+fn is_own(snapshot: &Snapshot, territory: &Territory) -> bool {
+    let is_of_own_volume = snapshot
+        .volume()
+        .is_some_and(|it| territory.owns_volume(it));
+    is_of_own_volume && territory.grant().covers(snapshot.labels.stack.as_deref())
 }
 
 /// Adds the entry for the read of a snapshot to the audit log.

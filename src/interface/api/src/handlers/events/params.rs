@@ -10,6 +10,8 @@ use crate::handlers::logs::parse_timestamp;
 use crate::request::Query;
 use crate::response::ApiError;
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
+use peer_model::trust::grant::Grant;
+use peer_operations::agent_handle::current_grant;
 
 /// Filter keys that only engine events can match.
 const ENGINE_ONLY_FILTERS: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
@@ -42,6 +44,8 @@ pub(super) struct EventParams {
     /// Nanoseconds since the Unix epoch. Without `since` and `until`, the stream starts now.
     pub(super) since: Option<u64>,
     pub(super) until: Option<u64>,
+    /// The client's rights, unless it has all.
+    grant: Option<Grant>,
 }
 
 impl EventParams {
@@ -67,6 +71,7 @@ impl EventParams {
             filters_text,
             since,
             until: Some(until).filter(|until| *until > 0),
+            grant: current_grant(),
         })
     }
 
@@ -102,6 +107,14 @@ impl EventParams {
         }
 
         let event = &event.cluster_event;
+        if self
+            .grant
+            .as_ref()
+            .is_some_and(|grant| !event.is_visible_to(grant))
+        {
+            return false;
+        }
+
         let labels = event
             .attributes
             .iter()
@@ -182,6 +195,7 @@ mod tests {
             action: "update",
             id: "t1".to_owned(),
             attributes,
+            stack: None,
         };
         RecordedEvent {
             time_nano: 1_000_000,

@@ -19,6 +19,7 @@ use peer_model::ids::ObjectId;
 use peer_model::networks::OVERLAY;
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::HOST_NETWORK;
+use peer_operations::agent_handle::current_limits;
 use serde_json::json;
 use std::time::Duration;
 
@@ -36,6 +37,12 @@ pub async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult
 
     if is_for_cluster(&spec) {
         return create_in_cluster(api, &spec).await;
+    }
+
+    if current_limits().is_some() {
+        let reason =
+            "only an administrator may create a network of one node: use the overlay driver";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
 
     let name = spec.name.as_deref().unwrap_or_default();

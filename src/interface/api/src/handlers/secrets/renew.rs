@@ -3,7 +3,10 @@
 //! The content of an object never changes. To *renew* an object is to store new content as another
 //! object, its next *version*. Each later version has a label with the name of the first one.
 
-use super::{check_content_size, content_equals, find, find_in, parse_body, template_problem};
+use super::{
+    check_content_size, content_equals, find, find_in, parse_body, template_problem,
+    visible_objects,
+};
 use crate::render::raw_object::RawObject;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
@@ -14,6 +17,7 @@ use peer_core::io::{Request as CoreRequest, WriteReceipt};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
 use peer_model::secrets::{Object, ObjectKind};
+use peer_model::spec::STACK_LABEL;
 use peer_model::stacks::ROTATED_LABEL;
 use peer_operations::SnapshotScope;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,10 +32,7 @@ pub async fn renew(
 ) -> ApiResult {
     let (request_spec, data) = parse_body(kind, call)?;
     let request_spec = RawObject::parse(&request_spec).unwrap_or_default();
-    let objects = api
-        .agent
-        .query(move |core| core.query().objects(kind))
-        .await?;
+    let objects = visible_objects(api, kind).await?;
     let previous = &find_to_renew(&objects, kind, reference)?.object;
     let versions = Versions::of(previous, &objects);
 
@@ -201,6 +202,12 @@ fn next_version_spec(
         .and_then(|text| serde_json::from_str(text).ok());
     let mut labels = requested_labels.unwrap_or_else(|| previous.labels.clone());
     labels.insert(VERSION_OF_LABEL.to_owned(), base_name.to_owned());
+    // All versions belong to the same stack.
+    if let Some(stack) = previous.stack() {
+        labels
+            .entry(STACK_LABEL.to_owned())
+            .or_insert_with(|| stack.to_owned());
+    }
     if is_rotation {
         labels.insert(ROTATED_LABEL.to_owned(), true.to_string());
     } else {

@@ -6,6 +6,7 @@ pub mod rebalance;
 use super::service_error::to_api_error;
 use crate::filters::Filters;
 use crate::handlers::networks;
+use crate::handlers::volumes::provenance;
 use crate::render::networks::NetworkIndex;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
@@ -116,6 +117,7 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     spec.ensure_name(random_name);
 
     let spec_json = spec.to_string();
+    provenance::check_spec_json(api, &spec_json).await?;
     let existing_volumes = existing::search(&api.deps.volumes, &spec_json).await?;
 
     let request = CoreRequest::CreateService {
@@ -161,6 +163,7 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
 
     let (spec, warnings) = read_spec(api, call).await?;
     let spec_json = spec.to_string();
+    provenance::check_spec_json(api, &spec_json).await?;
 
     // A volume that the spec is the first to use may already exist on a node. Record that node
     // before a task is placed, so that the task runs where its data is.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Handles `GET /peer/stacks`.
 pub async fn list(api: &Api) -> ApiResult {
-    response::ok(&api.agent.query(|core| core.query().stacks()).await?)
+    response::ok(&api.agent.visible_stacks().await?)
 }
 
 /// Handles `GET /peer/stacks/NAME`.

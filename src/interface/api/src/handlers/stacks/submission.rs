@@ -4,6 +4,7 @@
 //! everything else.
 
 use super::{release_created, secret_values};
+use crate::handlers::volumes::provenance;
 use crate::handlers::{networks, secrets};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
@@ -36,9 +37,10 @@ pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
 
     let draft = Draft::new(manifest)?;
     let stack = stack.to_owned();
+    let grant = agent_handle::current_grant();
     let plan = api
         .agent
-        .try_changes(move |core| core.plan_release(&stack, &submission, &draft))
+        .try_changes(move |core| core.plan_release(&stack, &submission, &draft, grant))
         .await?;
 
     response.changes = plan.changes;
@@ -98,6 +100,13 @@ async fn read(api: &Api, request: Request) -> Result<(Submission, Manifest), Api
             return Err(ApiError::invalid_field("Cause", reason));
         }
     };
+
+    if let Some(territory) = api.agent.territory().await? {
+        // The leader reports an invalid spec.
+        let services = body.manifest.services.iter();
+        let specs = Vec::from_iter(services.flat_map(|it| parse_without_files(it.spec.clone())));
+        provenance::check_specs(api, &territory, &specs).await?;
+    }
 
     let id = random::number().map_err(|error| ApiError::unavailable(error.to_string()))?;
     let submission = Submission {

@@ -3,18 +3,25 @@
 //! The *cluster key* encrypts (*seals*) the confidential values in the replicated records, such as
 //! the CA's private key.
 
+use super::grants;
+use crate::caller::Caller;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, wall_time};
+use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
-use peer_api_types::{ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warnings};
+use peer_api_types::{
+    CertScope, ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warnings, WhoAmI,
+};
 use peer_core::io::Request as CoreRequest;
-use peer_identity::certs::{self, CertError, ClientIdentity};
+use peer_identity::certs::{self, CertError};
 use peer_model::time::WallTime;
 use peer_model::trust::access::{
-    ApiClient, ClientCertificate, ClientRole, UnsealedApiCa, is_valid_client_name,
+    ApiClient, ClientIdentity, Credential, UnsealedApiCa, is_valid_client_name,
 };
+use peer_model::trust::grant::Grant;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 impl From<CertError> for ApiError {
     fn from(error: CertError) -> Self {
@@ -34,57 +41,93 @@ pub async fn list(api: &Api) -> ApiResult {
     response::ok(&rendered)
 }
 
-/// Renders a client, with the roles of the certificates that are valid at `now`. A client without
-/// certificates was revoked.
+/// Renders a client, with the certificates that are valid at `now`. A client without certificates
+/// was revoked.
 fn render(client: ApiClient, now: WallTime) -> ClientCert {
-    let certificates = &client.certificates;
-    let roles: BTreeSet<_> = certificates
-        .iter()
-        .filter(|certificate| certificate.expires > now)
-        .map(|certificate| certificate.role.as_str().to_owned())
-        .collect();
-    let expires = certificates
-        .iter()
-        .map(|certificate| certificate.expires)
-        .max();
+    let mut credentials = Vec::from_iter(client.credentials());
+    credentials.sort_by_key(|credential| credential.expires);
+    let expires = credentials.last().map(|credential| credential.expires);
+
+    credentials.retain(|credential| credential.expires > now);
+    let certificates = Vec::from_iter(credentials.iter().map(scope_of));
+    let roles = BTreeSet::from_iter(certificates.iter().map(|scope| scope.role.clone()));
 
     ClientCert {
         name: client.name,
         revoked: expires.is_none(),
         roles: roles.into_iter().collect(),
+        certificates,
         expires_at: expires.map(|expires| expires.rfc3339()).unwrap_or_default(),
         created_at: client.created.rfc3339(),
         updated_at: client.updated.rfc3339(),
     }
 }
 
+fn scope_of(credential: &Credential) -> CertScope {
+    CertScope {
+        expires_at: credential.expires.rfc3339(),
+        ..grants::render(&credential.grant)
+    }
+}
+
+/// Handles `GET /peer/whoami`.
+pub async fn who_am_i(api: &Api, request: Request) -> ApiResult {
+    let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>() else {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "the client is not authenticated",
+        ));
+    };
+
+    let mut scope = grants::render(&caller.grant);
+    if let Some(identity) = caller.certificate.clone() {
+        let finding = api.agent.query(move |core| {
+            let mut credentials = core.query().api_client(&identity.name)?.credentials();
+            credentials.find(|it| it.fingerprint == identity.fingerprint)
+        });
+        scope = finding.await?.as_ref().map_or(scope, scope_of);
+    }
+
+    let name = caller.actor.client.clone();
+    response::ok(&WhoAmI { name, scope })
+}
+
 /// Issues a certificate and adds its key to the client's list.
 pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let IssueCertRequest { name, role } = request::json(&call.body)?;
+    let body: IssueCertRequest = request::json(&call.body)?;
+    let name = body.name;
     validate_name(&name)?;
-    let role = match role {
-        None => {
-            return Err(ApiError::invalid_field(
-                "Role",
-                "required: use read or admin",
-            ));
-        }
-        Some(role) => ClientRole::parse(&role).ok_or_else(|| {
-            ApiError::invalid_field("Role", format!("{role:?} is not a role: use read or admin"))
-        })?,
-    };
+    let grant = grants::parse(body.role.as_deref(), &body.limits)?;
+
+    let lifetime = body
+        .lifetime
+        .map_or(certs::LEAF_LIFETIME, Duration::from_nanos);
+    if !(Duration::from_secs(1)..=certs::MAX_CLIENT_LIFETIME).contains(&lifetime) {
+        return Err(ApiError::invalid_field(
+            "Lifetime",
+            "expected 1 second to 10 years",
+        ));
+    }
 
     let ca = current_ca(api).await?;
-    let issued = certs::issue_client(&ca, &name, wall_time())?;
-
-    let certificate = ClientCertificate {
+    let issued = certs::issue_client(&ca, &name, lifetime, wall_time())?;
+    let credential = Credential {
         fingerprint: issued.fingerprint,
-        role,
+        grant,
         expires: issued.expires,
     };
-    let request = CoreRequest::AddClientCertificate {
-        name: name.clone(),
-        certificate,
+    let scope = scope_of(&credential);
+
+    // A leader of any version accepts the first form.
+    let request = match credential.to_unlimited() {
+        Some(certificate) => CoreRequest::AddClientCertificate {
+            name: name.clone(),
+            certificate,
+        },
+        None => CoreRequest::AddCredential {
+            name: name.clone(),
+            credential: Box::new(credential),
+        },
     };
     let receipt = api.agent.request(request).await?;
 
@@ -94,7 +137,7 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
         fingerprint: issued.fingerprint,
     };
     let is_refused = |error: ApiError| error.status == StatusCode::FORBIDDEN;
-    if role_of(api, &identity).await.is_err_and(is_refused) {
+    if grant_of(api, &identity).await.is_err_and(is_refused) {
         return Err(ApiError::secret_lost(&format!(
             "a certificate for client {name}, whose key cannot be sent again: issue another one"
         )));
@@ -102,7 +145,7 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     tracing::info!(
         client = name,
-        role = role.as_str(),
+        role = scope.role,
         "issued an API client certificate"
     );
 
@@ -111,6 +154,7 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
         cert: issued.certified.chain_pem,
         key: issued.certified.key_pem,
         name,
+        scope: Some(scope),
         warnings: Warnings::never_null(receipt.warnings),
     })
 }
@@ -155,28 +199,14 @@ pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
     })
 }
 
-/// Returns the role of a client. Returns 403 unless its key is listed and has not expired.
-pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
-    let name = client.name.clone();
-    let listed = api
+/// Returns what a client may do. Returns 403 unless its key is listed and has not expired.
+pub async fn grant_of(api: &Api, client: &ClientIdentity) -> Result<Grant, ApiError> {
+    let client = client.clone();
+    let now = wall_time();
+    Ok(api
         .agent
-        .query(move |core| core.query().api_client(&name).cloned())
-        .await?;
-    let mut certificates = listed.iter().flat_map(|listed| &listed.certificates);
-    let found = certificates.find(|certificate| certificate.fingerprint == client.fingerprint);
-
-    let problem = match found {
-        Some(certificate) if certificate.expires > wall_time() => return Ok(certificate.role),
-        Some(_) => "has expired",
-        None => "was revoked, or was not issued by this cluster",
-    };
-
-    let reason = format!(
-        "the certificate of client {0} {problem}; issue a new one with `peer cert issue --client \
-         {0} --role read|admin`",
-        client.name
-    );
-    Err(ApiError::new(StatusCode::FORBIDDEN, reason))
+        .query(move |core| core.query().grant_of(&client, now))
+        .await??)
 }
 
 /// Handles `POST /peer/rotate-keys`.

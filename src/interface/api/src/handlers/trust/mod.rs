@@ -2,5 +2,6 @@
 
 pub mod autolock;
 pub mod clients;
+mod grants;
 pub mod identity;
 pub mod tokens;

@@ -4,12 +4,14 @@
 //! know: which nodes have a copy, and whether a container would keep it from being deleted.
 
 use super::list::list_nodes;
+use super::provenance;
 use super::standby::{self, EngineName};
 use crate::Api;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use peer_api_types::{DeletionPlan, PlannedVolume};
 use peer_core::io::{Request, RequestError, ResourceKind};
+use peer_core::permissions;
 use peer_engine::volumes::{LocalVolume, VolumeUser};
 use peer_model::deletion::DeletionRequest;
 use peer_model::spec::STACK_LABEL;
@@ -20,7 +22,20 @@ use std::collections::BTreeSet;
 /// Handles `GET /peer/deletions`.
 pub async fn list_deletions(api: &Api) -> ApiResult {
     let deletions = api.agent.query(|core| core.query().pending_deletions());
-    response::ok(&deletions.await?)
+    let mut deletions = deletions.await?;
+
+    // A volume that is being deleted has no service left, so only its name shows its stack.
+    let territory = api.agent.territory().await?;
+    if let Some(territory) = territory.filter(|it| it.grant().is_limited()) {
+        deletions.retain(|deletion| match deletion.stack.as_str() {
+            "" => deletion
+                .volumes
+                .iter()
+                .all(|it| territory.is_unused_name(it)),
+            stack => territory.grant().covers(Some(stack)),
+        });
+    }
+    response::ok(&deletions)
 }
 
 /// Handles `GET /peer/deletion-plan`.
@@ -28,7 +43,9 @@ pub async fn plan_deletion(api: &Api, call: &ParsedRequest) -> ApiResult {
     let plan = match (call.query.text("stack"), call.query.text("volumes")) {
         (Some(stack), None) => plan_stack(api, stack).await?,
         (None, Some(names)) => {
-            plan_volumes(api, names.split(',').map(str::to_owned).collect()).await?
+            let names = BTreeSet::from_iter(names.split(',').map(str::to_owned));
+            provenance::check_volumes(api, names.clone()).await?;
+            plan_volumes(api, names).await?
         }
         _ => {
             return Err(ApiError::invalid(
@@ -48,12 +65,23 @@ pub async fn delete(api: &Api, name: &str) -> ApiResult {
 }
 
 async fn plan_stack(api: &Api, stack: &str) -> Result<DeletionPlan, ApiError> {
+    let territory = api.agent.territory().await?;
+    if let Some(territory) = &territory {
+        permissions::check_stack(territory.grant(), stack)?;
+    }
+
     let name = stack.to_owned();
     let planning = api
         .agent
         .query(move |core| core.query().plan_stack_deletion(&name));
 
     let mut plan = planning.await??;
+    if let Some(territory) = &territory {
+        for line in &mut plan.kept {
+            *line = territory.conceal(line);
+        }
+    }
+
     add_copies(api, &mut plan, Some(stack)).await?;
     Ok(plan)
 }

@@ -101,6 +101,14 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
     }
 
     let mut volumes: Vec<Volume> = volumes.into_values().collect();
+
+    // The engines list the volumes of all stacks. Without an answer, the agent has stopped.
+    match api.agent.territory().await {
+        Ok(None) => {}
+        Ok(Some(territory)) => volumes.retain(|volume| territory.sees_volume(&volume.name)),
+        Err(_) => volumes.clear(),
+    }
+
     for volume in &mut volumes {
         volume.services.sort();
         volume.services.dedup();

@@ -9,6 +9,7 @@
 mod deletion;
 pub(crate) mod export;
 mod list;
+pub(crate) mod provenance;
 mod release;
 pub(super) mod standby;
 

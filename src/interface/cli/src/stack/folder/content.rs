@@ -8,7 +8,9 @@ use peer_api_types::{Driver, Mount, MountType, Node, StringMap, VolumeOptions};
 use peer_compose::Stack;
 use peer_engine::images::{ContentFiles, ContentImage};
 use peer_model::images::normalize_arch;
-use peer_model::images::pushed::content::{DRIVER, FILE_OPTION, IMAGE_OPTION, MODIFIED_OPTION};
+use peer_model::images::pushed::content::{
+    DRIVER, FILE_OPTION, IMAGE_OPTION, IMAGE_PREFIX, MODIFIED_OPTION,
+};
 use std::collections::BTreeSet;
 
 /// The files of one path.
@@ -124,7 +126,7 @@ impl Content {
 
 /// Packs each content and pins `stack` to it. Pushes it too, unless this is a dry run.
 pub async fn provide_content(
-    contents: &[Content],
+    contents: &mut [Content],
     stack: &mut Stack,
     is_dry_run: bool,
     client: &Client,
@@ -145,7 +147,13 @@ pub async fn provide_content(
         .unwrap_or("amd64");
     let now = u64::try_from(console.now().as_second()).unwrap_or(0);
 
+    let is_admin = client.is_admin().await?;
     for content in contents {
+        if !is_admin {
+            let name = content.image.trim_start_matches(IMAGE_PREFIX);
+            content.image = format!("{IMAGE_PREFIX}{}", stack.own_name(name));
+        }
+
         let (version, image) = content.pack(arch, now)?;
         if !is_dry_run {
             images::push_content(&content.image, image, client, console).await?;

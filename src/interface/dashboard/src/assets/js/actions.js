@@ -1,6 +1,7 @@
-// Controls that change the cluster. Each shows the equivalent command. Without the token, they are disabled.
+// Controls that change the cluster. Each shows the equivalent command. They are disabled unless the
+// viewer has their role.
 
-import { post, token } from "./api.js";
+import { may, post, viewer } from "./api.js";
 import { h } from "./dom.js";
 import { capitalize } from "./format.js";
 import { andRender, scheduleRender, viewState } from "./view.js";
@@ -36,14 +37,14 @@ async function send(state, body) {
   scheduleRender();
 }
 
-/** Explains how to get the token, unless this tab has it. `purpose` completes "To ...". */
-export const tokenHint = (purpose) =>
-  !token &&
-  h(
-    "p.note",
-    { "data-icon": "lock" },
-    h("span", `To ${purpose}, run `, h("code", "peer dashboard"), " on this node and open the link that it prints."),
-  );
+/** Explains how to get `role`, unless the viewer has it. `purpose` completes "To ...". */
+export function roleHint(role, purpose) {
+  if (may(role) || viewer.role === undefined) return false;
+  const text = viewer.role
+    ? h("span", `To ${purpose}, use a credential with the role `, h("code", role), ".")
+    : h("span", `To ${purpose}, run `, h("code", "peer dashboard"), " on this node and open the link that it prints.");
+  return h("p.note", { "data-icon": "lock" }, text);
+}
 
 /** A button that sends `body`, after the user confirms `question` if there is one. `variant` is "primary" or "danger". */
 export function actionButton({ label, icon, variant, command, question, body }) {
@@ -53,7 +54,7 @@ export function actionButton({ label, icon, variant, command, question, body }) 
     {
       type: "button",
       title: command,
-      disabled: !token,
+      disabled: !may("deploy"),
       "aria-disabled": state.isSending && "true",
       "data-icon": icon,
       "data-variant": variant,
@@ -67,7 +68,7 @@ export function actionButton({ label, icon, variant, command, question, body }) 
  * A form with at most one `field`: { label, value, ...attributes }. `command` and `body` receive the field's text.
  * The field follows `value`, unless it holds an edit that has not been applied.
  */
-export function actionForm({ label, button, field, command, body }) {
+export function actionForm({ label, button, field, command, body, role = "deploy" }) {
   const state = viewState(`action ${label}`);
   const { label: fieldLabel, value, ...attributes } = field ?? {};
   if (state.edit === String(value)) state.edit = undefined;
@@ -87,7 +88,7 @@ export function actionForm({ label, button, field, command, body }) {
           h("input", { ...attributes, required: true, oninput, onchange: oninput, properties: { value: text() } }),
         )
       : h("span.action-label", label),
-    h("button", { type: "submit", disabled: !token, "aria-disabled": state.isSending && "true" }, button),
+    h("button", { type: "submit", disabled: !may(role), "aria-disabled": state.isSending && "true" }, button),
     h("code", command(text())),
   );
 }

@@ -20,6 +20,24 @@ export function loadToken() {
   token = sessionStorage.getItem("peer-token");
 }
 
+const ROLES = ["read", "debug", "deploy", "admin"];
+
+/** The client that this tab acts as. Its `role` is null without a token, and undefined until it is known. */
+export let viewer = { stacks: [] };
+
+/** Returns true if the viewer has `role` or a greater one. */
+export const may = (role) => ROLES.indexOf(viewer.role) >= ROLES.indexOf(role);
+
+/** Loads the viewer. After a failure it keeps the previous one, because the update stream reports the cause. */
+export async function loadViewer() {
+  try {
+    viewer = await (await request("viewer", {})).json();
+  } catch {
+    if (!token) viewer = { role: null, stacks: [] };
+  }
+  scheduleRender();
+}
+
 /** Discards a token that the agent has rejected. */
 export function forgetToken() {
   sessionStorage.removeItem("peer-token");

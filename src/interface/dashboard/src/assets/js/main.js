@@ -4,7 +4,7 @@
 // after each change.
 
 import { hideToast } from "./actions.js";
-import { loadToken, token } from "./api.js";
+import { loadToken, loadViewer, token, viewer } from "./api.js";
 import { banner, card, emptyState, loading, pageHeader } from "./components.js";
 import { conditionBanners } from "./conditions.js";
 import { h, patch } from "./dom.js";
@@ -74,7 +74,15 @@ function render() {
 function renderConnection() {
   document.body.dataset.link = byId("link").dataset.state = connection.state;
   patch(byId("link"), CONNECTION_LABELS[connection.state]);
-  patch(byId("summary"), model.cluster && [nodeName(model.cluster.self), !token && " · read-only"]);
+  patch(byId("summary"), model.cluster && [nodeName(model.cluster.self), describeViewer()]);
+}
+
+function describeViewer() {
+  if (!token) return " · read-only";
+  // The node's own token has no person behind it.
+  if (!viewer.role || viewer.name === "dashboard") return false;
+  const stacks = viewer.stacks.length ? `: ${viewer.stacks.join(", ")}` : "";
+  return ` · ${viewer.name} (${viewer.role}${stacks})`;
 }
 
 function placeholderView() {
@@ -113,8 +121,10 @@ function lacksQuorum() {
 
 addEventListener("hashchange", () => {
   hideToast();
+  const previous = token;
   loadToken();
   // A new token may grant access.
+  if (token !== previous) loadViewer();
   if (connection.state === "denied") connect();
   byId("main").focus({ preventScroll: true });
   scheduleRender();

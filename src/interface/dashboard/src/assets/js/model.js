@@ -1,6 +1,6 @@
 // The cluster state. The update stream sends a snapshot and then diffs, and `model` holds the result.
 
-import { follow, forgetToken, token } from "./api.js";
+import { follow, forgetToken, loadViewer, token } from "./api.js";
 
 const KINDS = ["node", "usage", "network", "volume", "service", "runs", "task"];
 const MAX_EVENTS = 500;
@@ -28,6 +28,7 @@ export function connect() {
     onOpen() {
       Object.assign(connection, { state: "live", lastDataAt: Date.now() });
       model.events = [];
+      loadViewer();
     },
     onData: () => (connection.lastDataAt = Date.now()),
     onEvent: (name, data) => (name === "events" ? addEvents(data) : applyEntries(data, name === "snapshot")),

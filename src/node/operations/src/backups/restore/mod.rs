@@ -164,6 +164,7 @@ mod tests {
                 series: WallTime(0),
                 is_scheduled: true,
                 started: WallTime(time * 1_000),
+                stack: None,
             },
         }
     }

@@ -61,6 +61,11 @@ pub const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
 pub const RELABEL_PREFIX: &str = "peer.relabel:";
 
 impl ServiceSpec {
+    /// Returns the name of the stack that the service belongs to.
+    pub fn stack(&self) -> Option<&str> {
+        self.labels.get(STACK_LABEL).map(String::as_str)
+    }
+
     fn flag_label(&self, key: &str) -> Option<bool> {
         self.labels.get(key)?.parse().ok()
     }

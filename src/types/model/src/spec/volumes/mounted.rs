@@ -11,12 +11,19 @@ impl ServiceSpec {
     /// Returns those of the named or anonymous `volumes` that a task of this spec mounts.
     pub fn mounted_among(&self, service: PublicId, volumes: &BTreeSet<String>) -> BTreeSet<String> {
         let no_bindings = BTreeSet::new();
-        let mounts = self.task.container.mounts.iter();
-        let named = mounts.flat_map(|mount| self.volumes_of(mount, service, &no_bindings));
+        let named = self.named_volumes(service, &no_bindings).into_iter();
 
         let mut mounted = self.bound_anonymous_volumes(volumes);
         mounted.extend(named.filter(|name| volumes.contains(name)));
         mounted
+    }
+
+    /// Returns the named volumes that the tasks mount.
+    pub fn named_volumes(&self, service: PublicId, bindings: &dyn Bindings) -> BTreeSet<String> {
+        let mounts = self.task.container.mounts.iter();
+        mounts
+            .flat_map(|mount| self.volumes_of(mount, service, bindings))
+            .collect()
     }
 
     /// Returns the named volumes that the files of `stack` declare. Only their mounts have the

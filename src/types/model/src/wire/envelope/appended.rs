@@ -6,6 +6,7 @@
 use super::RawValue;
 use crate::record::Value;
 use crate::services::REJECTION_SINCE;
+use crate::trust::grant::GRANTS_SINCE;
 use crate::volumes::DERIVED_VOLUMES_SINCE;
 use crate::volumes::standby::{STANDBY_SINCE, StandbySupport};
 use crate::wire::codec;
@@ -34,6 +35,20 @@ impl Value {
                     bytes: codec::encode_nested(&node.standby_support),
                 })
             }
+            Value::ApiClient(client) if !client.restricted.is_empty() => Some(RawValue {
+                version: GRANTS_SINCE,
+                bytes: codec::encode_nested(&client.restricted),
+            }),
+            Value::Release(release) if release.grant.is_some() => Some(RawValue {
+                version: GRANTS_SINCE,
+                bytes: codec::encode_nested(&release.grant),
+            }),
+            Value::Audit(entry) | Value::AccessAudit(entry) if entry.stack.is_some() => {
+                Some(RawValue {
+                    version: GRANTS_SINCE,
+                    bytes: codec::encode_nested(&entry.stack),
+                })
+            }
             _ => None,
         }
     }
@@ -60,6 +75,18 @@ impl Value {
             Value::NodeDescription(node) => {
                 let rest = read_appended(&extension.bytes, &mut node.standby_support);
                 (STANDBY_SINCE, rest)
+            }
+            Value::ApiClient(client) => {
+                let rest = read_appended(&extension.bytes, &mut client.restricted);
+                (GRANTS_SINCE, rest)
+            }
+            Value::Release(release) => {
+                let rest = read_appended(&extension.bytes, &mut release.grant);
+                (GRANTS_SINCE, rest)
+            }
+            Value::Audit(entry) | Value::AccessAudit(entry) => {
+                let rest = read_appended(&extension.bytes, &mut entry.stack);
+                (GRANTS_SINCE, rest)
             }
             _ => return Some(extension),
         };

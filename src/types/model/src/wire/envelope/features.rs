@@ -2,6 +2,8 @@
 
 use crate::services::{REJECTION_SINCE, Revision, Service};
 use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, STANDBY_LABEL};
+use crate::trust::access::ApiClient;
+use crate::trust::grant::GRANTS_SINCE;
 use crate::volumes::standby::STANDBY_SINCE;
 use crate::volumes::{HoldPurpose, VolumeBinding};
 use crate::wire::version::Feature;
@@ -69,4 +71,22 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
         }
     }
     Feature::BASE
+}
+
+/// An older agent would not listen on the port.
+pub(super) const API_PORT: Feature = Feature {
+    name: "the cluster's setting for the TCP API",
+    since: GRANTS_SINCE,
+};
+
+/// An older leader would not check the client's commands.
+pub(super) fn client_feature(client: &ApiClient) -> Feature {
+    if client.restricted.is_empty() {
+        return Feature::BASE;
+    }
+
+    Feature {
+        name: "a certificate with limits, or with the role debug or deploy",
+        since: GRANTS_SINCE,
+    }
 }

@@ -1,7 +1,7 @@
 // The history tab of a service: its revisions, each with the changes to the one that it replaced.
 
-import { tokenHint } from "../actions.js";
-import { poll, token } from "../api.js";
+import { roleHint } from "../actions.js";
+import { may, poll } from "../api.js";
 import { card, emptyState, inline, loading, tag } from "../components.js";
 import { h } from "../dom.js";
 import { capitalize, formatTime } from "../format.js";
@@ -11,7 +11,7 @@ const POLL_INTERVAL_MS = 3000;
 const wasRejected = ({ canary }) => ["rolled_back", "aborted"].includes(canary?.state);
 
 export function historyTab(service) {
-  if (!token) return tokenHint("see the history");
+  if (!may("read")) return roleHint("read", "see the history");
   const { data: revisions, error } = poll(`history/${service.id}`, POLL_INTERVAL_MS);
   const failure = error && emptyState({ icon: "warning", title: "Cannot load the history", text: capitalize(error) });
   if (!revisions) return card({ part: "history" }, failure || loading());

@@ -1,7 +1,7 @@
 // The logs tab of a service. It follows the output of all tasks.
 
-import { tokenHint } from "../actions.js";
-import { follow, token } from "../api.js";
+import { roleHint } from "../actions.js";
+import { follow, may } from "../api.js";
 import { card, emptyState, filterField, matchesFilter, statusText } from "../components.js";
 import { h } from "../dom.js";
 import { formatClock, formatCount, plural } from "../format.js";
@@ -60,7 +60,7 @@ function logStatus(log) {
 }
 
 export function logsTab(service) {
-  if (!token) return tokenHint("read logs");
+  if (!may("debug")) return roleHint("debug", "read logs");
   const log = viewState(`logs ${service.id}`, (signal) => openLog(service, signal));
   const lines = log.paused?.lines ?? log.lines;
   const shown = lines.filter((line) => matchesFilter(log, line.text));

@@ -1,6 +1,6 @@
 // The view of one node, and the view of the voters.
 
-import { actionForm, tokenHint } from "../actions.js";
+import { actionForm, roleHint } from "../actions.js";
 import { poll } from "../api.js";
 import {
   badge,
@@ -72,9 +72,10 @@ const detailsCard = (node, tasks) =>
 const actionsCard = (node) =>
   card(
     { part: "actions", title: "Availability", aside: tag(node.availability) },
-    tokenHint("make changes"),
+    roleHint("admin", "make changes"),
     AVAILABILITIES.map(([availability, button, label]) =>
       actionForm({
+        role: "admin",
         label,
         button,
         command: () => `peer node update --availability ${availability} ${shellQuote(node.name)}`,

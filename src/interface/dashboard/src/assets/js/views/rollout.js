@@ -1,7 +1,7 @@
 // The rollout tab of a service: the steps, the traffic and the verdict of a canary release, or the progress of a
 // plain rolling update. The measurements of a release remain after it has ended.
 
-import { actionButton, tokenHint } from "../actions.js";
+import { actionButton, roleHint } from "../actions.js";
 import { poll } from "../api.js";
 import { chartCard } from "../chart.js";
 import { banner, card, emptyState, meter, statusText } from "../components.js";
@@ -149,7 +149,7 @@ function canaryRelease(service, isLatest) {
   const report = data?.Change === canary.Change ? data : null;
   const placeholder = error ? `Cannot load the traffic: ${error}.` : !report ? "Loading" : null;
   return [
-    isCanaryActive(canary) && tokenHint("promote or abort the release"),
+    isCanaryActive(canary) && roleHint("deploy", "promote or abort the release"),
     verdictBanner(service, isLatest, report),
     card({ part: "steps" }, steps(service, isLatest, report), isLatest && trafficSplit(service)),
     charts(canary, report, placeholder),

@@ -1,6 +1,6 @@
 // The list of services, and the view of one service with its tabs.
 
-import { actionForm, tokenHint } from "../actions.js";
+import { actionForm, roleHint } from "../actions.js";
 import {
   badge,
   banner,
@@ -159,7 +159,7 @@ const aboutCard = (service) =>
 const actionsCard = ({ id, name, ...service }) =>
   card(
     { part: "actions", title: "Actions" },
-    tokenHint("make changes"),
+    roleHint("deploy", "make changes"),
     service.mode === "replicated" &&
       actionForm({
         label: "Scale",
