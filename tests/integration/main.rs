@@ -29,6 +29,7 @@ mod cluster_scenarios;
 mod command_line;
 mod compose;
 mod conditions;
+mod credentials;
 mod dashboard;
 mod deletion;
 mod demo_command;

@@ -24,6 +24,7 @@ mod chaos;
 #[path = "../../../../tests/conformance/mod.rs"]
 mod conformance;
 mod consistency;
+mod credentials;
 mod demo_command;
 mod deploy;
 mod differential;
