@@ -55,7 +55,8 @@ impl Company {
     fn client(&self, commands: &str) -> Result<String, String> {
         let api = format!("tcp://{}:2376", address(1));
         let script = self.script(&format!(
-            "export PEER_HOST={api} PEER_CREDENTIAL=$(cat credential) KEY=staging-key
+            "socket=$PEER_HOST
+            export PEER_HOST={api} PEER_CREDENTIAL=$(cat credential) KEY=staging-key
             bob() {{ DOCKER_CERT_PATH=certs docker --tlsverify -H {api} \"$@\"; }}
             {commands}"
         ));
@@ -145,7 +146,7 @@ fn core_staging_credential_works_and_reaches_neither_production_nor_a_node() {
 
     // Without the revocation, `timeout` would end the shell with 124.
     let revocation = "until [ -s shell ]; do sleep 0.1; done
-        unset PEER_HOST PEER_CREDENTIAL; peer cert revoke ci";
+        unset PEER_CREDENTIAL; peer -H $socket cert revoke ci";
     let shell = "timeout 30 peer service exec staging_web sh -c 'echo open; sleep 100' > shell";
     let ended = company
         .client(&format!("({revocation}) & {shell} || echo status $?; wait"))
