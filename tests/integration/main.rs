@@ -51,6 +51,7 @@ mod queue;
 mod reference;
 mod releases;
 mod remote_api;
+mod route_rules;
 mod security;
 mod snapshots;
 mod stack;

@@ -6,6 +6,7 @@ use crate::support::http;
 use crate::support::{TIMEOUT, free_port, wait_until};
 use serde_json::json;
 use std::net::SocketAddr;
+use std::process::Stdio;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
@@ -66,29 +67,27 @@ async fn issue_refuses_a_scope_that_means_nothing_and_ls_shows_the_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_and_expiry_end_open_streams() {
     let company = Company::start().await;
-    let revoked = company
-        .issue("bob", &format!("--role debug --stack staging"))
-        .await;
+    let revoked = company.issue("bob", "--role debug --stack staging").await;
     let expiring = company
         .issue("ann", "--role debug --stack staging --expires 5s")
         .await;
 
     let follow = "service logs --follow staging_web";
-    let mut streams =
-        [&revoked, &expiring].map(|it| RunningCommand::spawn(&mut it.command(follow)));
+    let mut streams = [&revoked, &expiring]
+        .map(|it| RunningCommand::spawn(it.command(follow).stderr(Stdio::piped())));
     for stream in &mut streams {
         stream.wait_for_line("a line of the log", |_| true).await;
     }
 
     company.admin("cert revoke bob").await;
-    for stream in &mut streams {
-        timeout(TIMEOUT, stream.child.wait())
+    for (stream, reason) in streams.into_iter().zip(["revoked", "expired"]) {
+        let output = timeout(TIMEOUT, stream.child.wait_with_output())
             .await
             .unwrap()
             .unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(reason), "{error}");
     }
-    revoked.try_run("stack ls").await.expect_error("revoked");
-    expiring.try_run("stack ls").await.expect_error("expired");
     company.cli.demo.shutdown().await;
 }
 

@@ -20,7 +20,8 @@ const RULES: [(ClientRole, &str); 4] = [
         ClientRole::Deploy,
         "CreateService UpdateService RollbackService RemoveService PromoteCanary AbortCanary \
          TriggerJob CreateObject UpdateObject RotateObject RemoveObject UpdateVolumes \
-         UpdateStandby PushImage RemoveImage Stack(Upload Stack(Submit Stack(Undo Stack(Cancel \
+         UpdateStandby BeginMaintenance EndMaintenance \
+         PushImage RemoveImage Stack(Upload Stack(Submit Stack(Undo Stack(Cancel \
          Stack(SetVariables Stack(Remove Repository(BackUpVolume Repository(Cancel \
          Repository(StartLoad Deletion(DeleteVolume",
     ),

@@ -2,6 +2,9 @@
 
 use super::{Company, PROJECT, STAGING};
 use crate::support::cli::CliCommand;
+use peer_core::io::Request;
+use peer_model::images::pushed::ImageVersion;
+use peer_model::time::WallTime;
 
 /// Returns a project whose one service has `settings`, and which has the top-level keys `rest`.
 fn project(settings: &str, rest: &str) -> String {
@@ -239,12 +242,15 @@ volumes: {{scripts: }}"
     for args in [
         "service update -d --image demo/greeter:2 pr-1_agent",
         "service rm pr-1_agent",
+        "stack rm pr-1",
         "service exec pr-1_agent true",
         "run pr-1_agent true",
         "env set --stack pr-1 A=b",
         "volume export pr-1_scripts -o scripts.tar",
     ] {
-        ci.try_run(args).await.expect_error("only an administrator");
+        let refused = ci.try_run(args).await;
+        assert!(!refused.stdout.contains("Removing"), "{refused:?}");
+        refused.expect_error("only an administrator");
     }
     company.cli.demo.shutdown().await;
 }
@@ -287,5 +293,88 @@ async fn other_stack_appears_in_no_list_event_or_condition() {
             "{args}: {own}"
         );
     }
+    company.cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pushed_image_of_another_stack_runs_under_no_name() {
+    let company = Company::start().await;
+    let ci = company.pipeline().await;
+    let id = format!("sha256:{}", "1".repeat(64));
+    let version = ImageVersion {
+        id: id.clone(),
+        size: 1,
+        os: "linux".to_owned(),
+        arch: "amd64".to_owned(),
+        pushed: WallTime(0),
+        nodes: Default::default(),
+    };
+    let name = "production_app:latest".to_owned();
+    let push = Request::PushImage {
+        name,
+        version: version.into(),
+    };
+    company.cli.demo.node(0).commit(push).await;
+
+    for image in ["production_app".to_owned(), format!("demo/greeter:1@{id}")] {
+        let run = format!("run --no-volumes --image {image} staging_web true");
+        ci.try_run(&run).await.expect_error("may not use the image");
+
+        let file = format!("services: {{web: {{image: '{image}'}}}}");
+        ci.deploy("pr-1", &file)
+            .await
+            .expect_error("may not use the image");
+    }
+    company.cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn external_secret_is_the_stacks_once_deployed_and_outlasts_its_removal() {
+    let company = Company::start().await;
+    let ci = company.pipeline().await;
+    company.admin("secret create pr-1_given compose.yaml").await;
+    ci.run("secret create --label com.docker.stack.namespace=pr-1 pr-1_own compose.yaml")
+        .await;
+
+    let file = |tag: u32| {
+        let secrets =
+            "{a: {name: pr-1_given, external: true}, b: {name: pr-1_own, external: true}}";
+        project(
+            &format!("secrets: [a, b], environment: [A={tag}]"),
+            &format!("secrets: {secrets}"),
+        )
+    };
+    ci.deploy("-d pr-1", &file(1))
+        .await
+        .expect_error("no secret pr-1_given");
+    company.admin("deploy -d -f other.yaml pr-1").await;
+    ci.deploy("-d pr-1", &file(2)).await.expect_success();
+
+    assert!(!ci.run("stack rm pr-1").await.contains("secret"));
+    assert!(company.admin("secret ls").await.contains("pr-1_own"));
+    company.cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_of_a_route_reaches_no_file_or_service_of_another_stack() {
+    let company = Company::start().await;
+    let ci = company.pipeline().await;
+
+    for rule in [
+        "error-page=production_settings",
+        "forward-auth=production_web:5000/",
+    ] {
+        let route = format!("host=staging.example.com,path=/a,target=5000,tls=off,{rule}");
+        let update = format!("service update -d --route-add {route} staging_web");
+        ci.try_run(&update)
+            .await
+            .expect_error("this client's stacks have no");
+    }
+
+    let foreign = ci
+        .try_run("route maintenance on production.example.com")
+        .await;
+    foreign.expect_error("do not have all routes");
+    ci.run("route maintenance on staging.example.com").await;
     company.cli.demo.shutdown().await;
 }

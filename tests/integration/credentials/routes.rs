@@ -58,6 +58,7 @@ const RULES: [(ClientRole, &str); 4] = [
          POST /peer/volumes/{volume}/backup, GET /peer/snapshots, POST /peer/snapshots/x/export,
          GET /peer/restore-plan, POST /peer/restore, POST /peer/images/push,
          POST /peer/images/layers, DELETE /peer/images/{image}, POST /peer/images/upload,
+         PUT /peer/maintenance/{host}, DELETE /peer/maintenance/{host},
          POST /networks/create, DELETE /networks/{network}, GET /distribution/x/x/json",
     ),
     (
@@ -183,6 +184,7 @@ impl Names {
             "task" => return self.task.clone(),
             "stack" => "",
             "service" | "image" => "_web",
+            "host" => ".example.com",
             "secret" => "_key",
             "config" => "_settings",
             "volume" => "_data",

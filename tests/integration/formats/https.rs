@@ -131,3 +131,14 @@ pub fn samples() -> Vec<(Key, Value)> {
         ),
     ]
 }
+
+pub fn maintenance_sample() -> (Key, Value) {
+    let maintenance = peer_model::https::maintenance::Maintenance {
+        host: HostName::parse("shop.example.com").unwrap(),
+        message: "back soon".into(),
+        allow: vec!["192.0.2.0/24".parse().unwrap()],
+        since: wall(7_001),
+    };
+    let key = Key::Maintenance(maintenance.host.clone());
+    (key, Value::Maintenance(Box::new(maintenance)))
+}

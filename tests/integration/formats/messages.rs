@@ -181,6 +181,12 @@ fn messages() -> Vec<Message> {
         },
         Message::DiskFailing,
         Message::StandbyReports(super::standby::reports()),
+        Message::RouteKeyRequest {
+            objects: vec![(
+                peer_model::secrets::ObjectKind::Secret,
+                peer_model::ids::ObjectId::from_u128(super::id(0xd3)),
+            )],
+        },
     ]
 }
 

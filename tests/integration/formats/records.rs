@@ -619,6 +619,7 @@ fn trust_samples() -> Vec<(Key, Value)> {
         (Key::ApiClient("alice".into()), Value::ApiClient(client)),
         (Key::ApiCa, Value::ApiCa(ca)),
         (Key::ApiPort, Value::ApiPort(6_004)),
+        super::https::maintenance_sample(),
         (
             Key::AccessAudit(entry.id),
             Value::AccessAudit(entry.clone()),

@@ -166,6 +166,7 @@ fn page_is_current() {
     for (part, list) in [
         ("routes", "const COMMON_OPTIONS"),
         ("targets", "const PROXY_OPTIONS"),
+        ("targets", "const RULE_OPTIONS"),
     ] {
         for (name, item) in options("https/mod.rs", list) {
             push_setting(&mut page, part, &name, item, is_default_of_route);

@@ -218,6 +218,7 @@ impl Core {
             permits: PermitClient::default(),
             routes: Routes::new(boot.cluster, me, &boot.network),
             certificates: CertificatePublisher::default(),
+            route_files: Default::default(),
             traffic: crate::canary::TrafficReporter::default(),
             roster: RosterPublisher::default(),
             deregistrations: Deregistrations::default(),

@@ -122,6 +122,12 @@ impl Core {
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
         self.update_certificates(now);
+        if let Some(files) = self
+            .route_files
+            .step(&self.cluster, &mut self.outbox, now.mono)
+        {
+            self.routes.new_files = Some(files);
+        }
         let mut progressed = self.update_routing(now);
 
         progressed |= self.send_to_leader(now);

@@ -185,6 +185,8 @@ pub struct Core {
     routes: routing::Routes,
     /// Passes the certificates of the routes to the data plane.
     certificates: https::CertificatePublisher,
+    /// Opens the secrets and configs that the rules of the routes need.
+    route_files: https::files::RouteFiles,
     /// Sends this node's traffic counts of canary releases to the leader.
     traffic: canary::TrafficReporter,
     /// Passes the members' keys and roles to the transport.
@@ -267,6 +269,7 @@ impl Core {
             self.permits.deadline(),
             self.traffic.deadline(),
             self.certificates.deadline(),
+            self.route_files.deadline(),
             self.deregistrations.deadline(),
             Some(self.housekeeping.deadline()),
             self.shutdown.deadline(),

@@ -278,9 +278,14 @@ impl Core {
                 let keys = key_holders::data_keys_for(from, &certificates, cluster);
                 self.send_data_keys(from, keys);
             }
+            Message::RouteKeyRequest { objects } => {
+                let keys = crate::https::files::data_keys_for(from, &objects, cluster);
+                self.send_data_keys(from, keys);
+            }
             Message::DataKeys { keys } => {
                 if cluster.is_full_member(from) {
                     self.certificates.add_data_keys(&keys);
+                    self.route_files.add_data_keys(&keys);
                     self.local
                         .add_data_keys(keys, &cluster.store, &cluster.specs);
                 }

@@ -5,7 +5,7 @@
 
 use crate::Port;
 use peer_model::ids::ServiceId;
-use peer_model::spec::{PortOptions, Protocol, Route};
+use peer_model::spec::{AppProtocol, PortOptions, Protocol, Route};
 use std::fmt;
 
 /// What a client connects to. It selects the backends and their options.
@@ -30,6 +30,19 @@ pub struct RouteTarget {
 }
 
 impl RouteTarget {
+    /// Returns the destination of the requests of a `forward-auth` to this port of `service`.
+    pub fn for_auth(service: ServiceId, target: u16) -> Self {
+        let options = PortOptions {
+            protocol: AppProtocol::Http,
+            ..PortOptions::default()
+        };
+        Self {
+            service,
+            target,
+            options,
+        }
+    }
+
     /// Returns the destination of a route of `service`, or `None` for a redirect.
     pub fn of(service: ServiceId, route: &Route) -> Option<Self> {
         let proxy = route.proxy()?;

@@ -26,6 +26,11 @@ pub struct ServedRoute {
     pub service_name: String,
     /// The route.
     pub route: Route,
+    /// The destination of the route's `forward-auth`.
+    pub auth_target: Option<RouteTarget>,
+    /// True if any route of the service has a login. The service may then believe the headers with a
+    /// user's identity, whichever route a request takes.
+    pub trusts_identity: bool,
 }
 
 impl ServedRoute {
@@ -188,12 +193,21 @@ impl HostClaims {
 }
 
 fn claims_of(service: ServiceId, published: &ServicePorts<'_>) -> Vec<Claim> {
+    let trusts_identity = published.routes.iter().any(|it| it.rules.has_login());
+    let auth_target = |route: &Route| {
+        let auth = route.rules.forward_auth.as_ref()?;
+        let id = published.auth_services.get(auth.service.as_str())?;
+        Some(RouteTarget::for_auth(*id, auth.port))
+    };
+
     let claim = |route: &Route| Claim {
         created: published.created,
         served: Arc::new(ServedRoute {
             service,
             service_name: published.name.to_owned(),
             route: route.clone(),
+            auth_target: auth_target(route),
+            trusts_identity,
         }),
     };
     published.routes.iter().map(claim).collect()
@@ -206,7 +220,47 @@ fn winners(claims: &[Claim]) -> Vec<Arc<ServedRoute>> {
 
     // The sort is stable, so the oldest claim stays the first of its path.
     ranked.sort_by_key(|&claim| (Reverse(claim.path().len()), claim.path()));
-    ranked.dedup_by(|later, first| later.path() == first.path());
 
-    ranked.iter().map(|claim| claim.served.clone()).collect()
+    let rivals = ranked.chunk_by(|first, later| first.path() == later.path());
+    rivals.map(winner).collect()
+}
+
+/// Returns the first of the claims for one path. If it has no guards, it gets the rules of a later
+/// one that has. A route that moves to another service is thus guarded from the start of the move.
+fn winner(rivals: &[&Claim]) -> Arc<ServedRoute> {
+    let oldest = &rivals[0].served;
+    let guarded = rivals.iter().find(|it| it.served.route.rules.is_guarded());
+    let Some(guarded) = guarded.filter(|it| it.served.service != oldest.service) else {
+        return oldest.clone();
+    };
+
+    let mut served = ServedRoute::clone(oldest);
+    served.route.rules = guarded.served.route.rules.clone();
+    served.auth_target = guarded.served.auth_target;
+    served.trusts_identity |= guarded.served.trusts_identity;
+    Arc::new(served)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moving_route_has_the_guards_of_its_new_service() {
+        let claim = |number: u64, options: &str| Claim {
+            created: WallTime(number),
+            served: Arc::new(ServedRoute {
+                service: ServiceId::from_u128(number.into()),
+                service_name: number.to_string(),
+                route: Route::parse(&format!("host=a.test,target=1,{options}")).unwrap(),
+                auth_target: None,
+                trusts_identity: false,
+            }),
+        };
+
+        let served = winners(&[claim(2, "basic-auth=users"), claim(1, "")]).remove(0);
+
+        assert_eq!(served.service_name, "1");
+        assert_eq!(served.route.rules.basic_auth.as_deref(), Some("users"));
+    }
 }

@@ -56,11 +56,15 @@ pub use split::{CanaryTraffic, Split, SplitCursor};
 use imbl::{OrdMap, OrdSet};
 use peer_model::canary::traffic::TrafficCounts;
 use peer_model::https::edge::EdgeSettings;
+use peer_model::https::host::HostName;
+use peer_model::https::maintenance::Maintenance;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::networks::Ipv4Net;
 use peer_model::nodes::Liveness;
 use peer_model::services::PORT_OWNER_LABEL;
-use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishMode, PublishedPort, Route};
+use peer_model::spec::{
+    PortAccess, PortOptions, Protocol, PublishMode, PublishedPort, Route, RouteFile,
+};
 use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,6 +96,11 @@ pub struct RouteTable {
     pub hosts: Hosts,
     /// The settings of the edge. See [`RouteTable::http_port`] for the ports to open.
     pub edge: Arc<EdgeSettings>,
+    /// The content of the secrets and configs that the rules of the routes need, as far as this node
+    /// can open them.
+    pub files: Arc<BTreeMap<RouteFile, FileContent>>,
+    /// The hosts that are in maintenance.
+    pub maintenance: Arc<BTreeMap<HostName, Arc<Maintenance>>>,
     /// Like `ports`, for the destinations of routes.
     pub route_backends: OrdMap<RouteTarget, Backends>,
     /// Like `splits`, for the destinations of routes.
@@ -126,6 +135,16 @@ pub struct RouteTable {
     pub direct_peers: Arc<BTreeSet<Ipv4Addr>>,
     /// The cluster networks on this node that need rules of their own.
     pub subnets: Subnets,
+}
+
+/// The content of a secret or config. Its `Debug` output omits the bytes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct FileContent(pub Arc<[u8]>);
+
+impl std::fmt::Debug for FileContent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
 }
 
 /// The cluster that receives a port's new connections while Swarm publishes the port too.
@@ -388,6 +407,8 @@ pub type PortConflicts = BTreeMap<(Port, ServiceId), ServiceId>;
 /// The ports and the routes of a service. The default value represents a removed service.
 #[derive(Debug, Clone, Default)]
 pub struct ServicePorts<'a> {
+    /// The id of each service that the routes have in their `forward-auth`, by its name.
+    pub auth_services: BTreeMap<&'a str, ServiceId>,
     /// The service's name.
     pub name: &'a str,
     /// When the service was created. The oldest service wins a conflict.
@@ -398,6 +419,8 @@ pub struct ServicePorts<'a> {
     pub options: BTreeMap<Port, PortOptions>,
     /// The routes.
     pub routes: &'a [Route],
+    /// The container's ports that routes have in their `forward-auth`.
+    pub auth_ports: BTreeSet<u16>,
     /// The restrictions of the private ports.
     pub access: BTreeMap<Port, PortAccess>,
     /// The traffic for the canary slots, if the service has any.

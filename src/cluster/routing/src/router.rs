@@ -26,13 +26,15 @@ mod layout;
 mod pools;
 mod port_owners;
 
+use crate::FileContent;
 use crate::hosts::HostClaims;
 use crate::{CanaryTraffic, Endpoint, Port, PortConflicts, RouteTable, ServicePorts, Subnets};
 use ingress_claims::{Claim, IngressClaims};
 use layout::PortLayout;
 use peer_model::https::edge::EdgeSettings;
+use peer_model::https::maintenance::Maintenance;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::spec::Protocol;
+use peer_model::spec::{Protocol, RouteFile};
 use pools::ServiceRoutes;
 use port_owners::{Publisher, is_lost};
 use std::collections::{BTreeMap, BTreeSet};
@@ -279,6 +281,27 @@ impl Router {
         let changed = *self.table.edge != settings;
         Arc::make_mut(&mut self.table).edge = Arc::new(settings);
         changed
+    }
+
+    /// Sets [`RouteTable::files`]. Returns true if the table changed.
+    pub fn set_files(&mut self, files: BTreeMap<RouteFile, FileContent>) -> bool {
+        if *self.table.files == files {
+            return false;
+        }
+
+        Arc::make_mut(&mut self.table).files = Arc::new(files);
+        true
+    }
+
+    /// Sets [`RouteTable::maintenance`]. Returns true if the table changed.
+    pub fn set_maintenance<'a>(&mut self, hosts: impl Iterator<Item = &'a Maintenance>) -> bool {
+        let hosts = BTreeMap::from_iter(hosts.map(|it| (it.host.clone(), Arc::new(it.clone()))));
+        if *self.table.maintenance == hosts {
+            return false;
+        }
+
+        Arc::make_mut(&mut self.table).maintenance = Arc::new(hosts);
+        true
     }
 
     /// Sets [`RouteTable::subnets`]. Returns true if the table changed.

@@ -101,7 +101,7 @@ pub use copy::{configure_socket, limit_unsent_bytes};
 pub use https::flush_access_log;
 pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
 pub use userspace::UserspaceDataPlane;
-pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};
+pub use view::{Guard, MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};
 
 use futures_util::future::BoxFuture;
 use peer_model::https::CertificateTable;

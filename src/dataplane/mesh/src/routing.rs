@@ -9,10 +9,13 @@
 //! is not stopped while the connection is in use.
 
 mod active_routes;
+mod active_rules;
 mod port_status;
+mod rates;
 mod redirect_loop;
 mod statistics;
 mod tracked;
+mod users;
 mod waits;
 
 use super::load_balancer::LoadBalancer;
@@ -38,6 +41,7 @@ use tracked::ConnectionActivity;
 pub use active_routes::{ActiveRoute, ActiveRoutes};
 pub use peer_model::limits::DRAIN_IDLE_TIME;
 pub use tracked::{ByteCounter, TrackedConnection};
+pub use users::{Login, UserList};
 
 /// Held by a connection from replica selection until it is established. A new route table is
 /// reported as applied when all guards of earlier tables are dropped.
@@ -58,6 +62,8 @@ pub struct RoutingState {
     access_changed: Notify,
     /// See [`RoutingState::withdrawal`].
     withdrawal: CancellationToken,
+    /// The recent requests of the clients of routes with a rate limit.
+    pub rates: rates::RateLimiter,
 }
 
 struct Inner {
@@ -127,6 +133,7 @@ impl RoutingState {
             table_changed: Notify::new(),
             access_changed: Notify::new(),
             withdrawal: CancellationToken::new(),
+            rates: rates::RateLimiter::new(),
         })
     }
 

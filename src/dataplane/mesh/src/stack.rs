@@ -19,7 +19,8 @@ use crate::http::{
     ProxyResponse, Service, Ticket,
 };
 use crate::https::layers::{
-    ApplyRoute, CountResponse, DescribeUrl, HideInternals, Hsts, LimitBody,
+    AllowClients, ApplyRoute, BasicAuth, Compress, CountResponse, DescribeUrl, ErrorPage,
+    ForwardAuth, HideInternals, Hsts, LimitBody, LimitRate, Maintenance, SetHeaders,
 };
 use crate::https::log_refused_connection;
 use crate::https::request::{EdgeClient, EdgeRequest};
@@ -60,18 +61,27 @@ fn route_stack() -> impl Service<EdgeRequest, Output = ProxyResponse> {
     layers![
         CountResponse,
         Hsts,
+        SetHeaders,
         FinishResponse,
+        Compress,
         // Below this layer, a request can fail with a `ProxyError`.
         RenderError,
+        ErrorPage,
         HideInternals,
         ReportError,
         Admit,
         Validate,
+        AllowClients,
+        Maintenance,
+        LimitRate,
         // Only the requests for a replica pass this layer. Their target is a `RouteDestination`.
         ApplyRoute,
         LimitBody,
         Translate,
         DescribeUrl,
+        // These follow `Translate`, so that `Connection` cannot remove the headers that they set.
+        BasicAuth,
+        ForwardAuth,
         // Below this layer, the target is a `Dispatch` to one replica.
         Retry,
         CountAttempt,

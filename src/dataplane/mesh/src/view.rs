@@ -38,6 +38,49 @@ pub struct RouteStats {
     pub latency: LatencyHistogram,
     /// The sum of those times.
     pub latency_sum: Duration,
+    /// The number of refused requests, for the route's guards and for those that have refused any.
+    pub refused: Vec<(Guard, u64)>,
+}
+
+/// Something that can refuse a request to a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Guard {
+    /// The check for other spellings of a guarded route's path.
+    Path,
+    /// The option `allow`.
+    Allow,
+    /// The maintenance of the host.
+    Maintenance,
+    /// The option `rate-limit`.
+    RateLimit,
+    /// The option `basic-auth`.
+    BasicAuth,
+    /// The option `forward-auth`.
+    ForwardAuth,
+}
+
+impl Guard {
+    /// All guards, in the order in which a request meets them.
+    pub const ALL: [Self; 6] = [
+        Self::Path,
+        Self::Allow,
+        Self::Maintenance,
+        Self::RateLimit,
+        Self::BasicAuth,
+        Self::ForwardAuth,
+    ];
+
+    /// Returns the name in metrics and logs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Path => "path",
+            Self::Allow => "allow",
+            Self::Maintenance => "maintenance",
+            Self::RateLimit => "rate-limit",
+            Self::BasicAuth => "basic-auth",
+            Self::ForwardAuth => "forward-auth",
+        }
+    }
 }
 
 /// The state of one published port on this node.

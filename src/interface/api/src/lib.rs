@@ -120,6 +120,8 @@ pub struct ApiDependencies {
     pub routers: Arc<dyn Routers>,
     /// Runs the checks of `peer doctor` on any node.
     pub doctor: Arc<dyn NodeChecks>,
+    /// Counts what the rules of routes have refused on all nodes. The API's own tests have none.
+    pub refusals: Option<peer_operations::refusals::RefusalService>,
     /// Reads and writes the volumes of any node.
     pub volumes: Arc<Coordinator>,
     /// Restores snapshots.

@@ -3,17 +3,22 @@
 //! It consists of [`PREFIX`] and the three in DER and URL-safe base64, separated by dots. It needs
 //! no quoting in a shell, and the services that run pipelines can mask it in their logs.
 
+use crate::client::Client;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use peer_api_types::IssueCertResponse;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The environment variable with a credential.
 pub const CREDENTIAL_ENV: &str = "PEER_CREDENTIAL";
 /// The start of every credential. Scanners for leaked secrets can match on it.
 const PREFIX: &str = "peer-credential-1.";
+/// How long a failed command waits to learn whether its certificate is still valid.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a client needs for mutual TLS.
 pub struct Credential {
@@ -77,4 +82,18 @@ pub fn damaged() -> CliError {
 fn invalid(problem: &str) -> CliError {
     CliError::usage(format!("{CREDENTIAL_ENV} {problem}"))
         .hint("set it to the whole output of: peer cert issue --client NAME --role ROLE --out -")
+}
+
+/// Returns the cluster's refusal of the client's certificate, if it has been revoked or has expired.
+/// A stream ends without a reason in that case.
+pub async fn refusal(client: &Client) -> Option<CliError> {
+    if !client.has_certificate() {
+        return None;
+    }
+
+    let error = timeout(REFUSAL_TIMEOUT, client.get_text("/_ping"))
+        .await
+        .ok()?
+        .err()?;
+    error.is_forbidden().then(|| error.into())
 }

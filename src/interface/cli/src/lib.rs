@@ -288,12 +288,13 @@ fn run_client(
                     CliError::new(format!("cannot start the async runtime: {error}"))
                 })?;
 
-            let result = runtime.block_on(run_client_command(
-                command,
-                &client,
-                &mut console,
-                check_machine,
-            ));
+            let running = run_client_command(command, &client, &mut console, check_machine);
+            let mut result = runtime.block_on(running);
+            if result.as_ref().is_err_and(CliError::is_general_failure)
+                && let Some(refusal) = runtime.block_on(credential::refusal(&client))
+            {
+                result = Err(refusal);
+            }
 
             // Do not wait for a read of standard input that is still blocked.
             runtime.shutdown_background();

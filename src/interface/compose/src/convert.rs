@@ -9,9 +9,11 @@ use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
 use crate::load::{Stack, is_enabled};
 use crate::resources::{self, BRIDGE_DRIVER, Network};
+use crate::service::routes;
 use crate::service::{self, DeclaredResources, Service, UsedResources};
 use crate::{addresses, dependencies, deploy, keys, links, volumes};
 use peer_api_types::FileKind;
+use peer_model::secrets::ObjectKind;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -169,7 +171,11 @@ pub fn references(service: &Field<'_>, key: &str) -> Vec<String> {
     let credentials = service.value["credential_spec"]["config"].as_str();
     match key {
         "networks" if names.is_empty() => names.push("default".to_owned()),
-        "configs" => names.extend(credentials.map(str::to_owned)),
+        "secrets" => names.extend(routes::file_names(service, ObjectKind::Secret)),
+        "configs" => {
+            names.extend(credentials.map(str::to_owned));
+            names.extend(routes::file_names(service, ObjectKind::Config));
+        }
         _ => {}
     }
     names

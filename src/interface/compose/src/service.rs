@@ -8,6 +8,7 @@ mod container;
 mod files;
 mod networks;
 pub mod restrictions;
+pub(crate) mod routes;
 
 pub use container::host_entries;
 
@@ -23,7 +24,7 @@ use crate::{IMAGE_LABEL, deploy, devices, ports, pre_start};
 use container::container;
 use peer_api_types::{Dependency, Driver, ServiceSpec, omit_empty};
 use peer_model::images::{DOCKER_HUB, ImageRef};
-use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
+use peer_model::spec::{HOST_NETWORK, PortOptions};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,7 +96,8 @@ pub fn convert_service(
 
     let image = image(field)?;
 
-    let labels = service_labels(&image, field, context, report)?;
+    let mut labels = service_labels(&image, field, context, report)?;
+    routes::resolve_names(field, &mut labels, declared, used, context)?;
     let mut spec = ServiceSpec {
         name: Some(name.clone()),
         labels: Some(labels.clone()),
@@ -175,27 +177,11 @@ fn service_labels(
         .unwrap_or(Field::new("", &Value::Null));
 
     let mut labels = labels_with_namespace(&deploy, context)?;
-    check_routes(service, &labels)?;
 
     // This keeps the image as written, because a deploy may add a digest to the spec's image.
     labels.insert(IMAGE_LABEL.to_owned(), image.to_owned());
     labels.extend(devices::labels(service, report)?);
     Ok(labels)
-}
-
-/// Fails if a route in `deploy_labels` is invalid, so that a deploy stops before its first change.
-fn check_routes(
-    service: &Field<'_>,
-    deploy_labels: &BTreeMap<String, String>,
-) -> Result<(), ComposeError> {
-    for (key, value) in deploy_labels {
-        if let Err(error) = Route::from_label(key, value) {
-            let path = format!("{}.deploy.labels.{key}", service.path);
-            return Err(ComposeError::Key(path, error.into()));
-        }
-    }
-
-    Ok(())
 }
 
 /// Writes `ports`, their routing mesh options and their restrictions to `spec`.

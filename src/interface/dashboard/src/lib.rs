@@ -65,6 +65,7 @@ use peer_operations::agent_handle::{ACTOR, AgentHandle};
 use peer_operations::images::ImageResolver;
 use peer_operations::logs::LogSource;
 use peer_operations::networks::probe::Routers;
+use peer_operations::refusals::RefusalService;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,6 +132,8 @@ pub struct DashboardSources {
     pub logs: Arc<dyn LogSource>,
     /// The local data plane, for its traffic counters.
     pub mesh: Arc<dyn DataPlane>,
+    /// Counts what the rules of routes have refused on all nodes.
+    pub refusals: RefusalService,
     /// Reads resource usage and peer reachability from any node.
     pub node_stats: NodeStats,
     /// Reads the counters of this node's router.
@@ -143,6 +146,7 @@ struct DashboardState {
     agent: AgentHandle,
     counters: Arc<NoticeCounters>,
     mesh: Arc<dyn DataPlane>,
+    refusals: RefusalService,
     recorder: Arc<MetricsRecorder>,
     logs: Arc<dyn LogSource>,
     node_stats: NodeStats,
@@ -178,6 +182,7 @@ pub async fn serve(
         events,
         logs,
         mesh,
+        refusals,
         node_stats,
         routers,
         images,
@@ -197,6 +202,7 @@ pub async fn serve(
         recorder,
         logs,
         mesh,
+        refusals,
         node_stats,
         routers,
         images,

@@ -13,8 +13,14 @@ pub async fn list(State(dashboard): State<Arc<DashboardState>>, headers: HeaderM
     dashboard.authorizer.authorize_read(&headers)?;
 
     let https = dashboard.agent.https_snapshot().await?;
+    let mut routes = render::https::routes(&https.routes, &https.host_certificates);
+    render::https::add_refusals(
+        &mut routes,
+        &dashboard.refusals.collect(&https.routes).await,
+    );
+
     ok(&json!({
-        "routes": render::https::routes(&https.routes, &https.host_certificates),
+        "routes": routes,
         "certificates": render::https::certificates(&https.certificates),
     }))
 }

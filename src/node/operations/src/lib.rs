@@ -36,6 +36,7 @@ mod error;
 pub mod images;
 pub mod logs;
 pub mod networks;
+pub mod refusals;
 mod snapshot;
 pub mod subscription;
 mod upload;

@@ -62,10 +62,12 @@ pub enum StreamKind {
     EdgeRelay = 12,
     /// A TCP connection to a port of one of the server's tasks.
     Forward = 13,
+    /// The number of requests that the rules of routes have refused on the server.
+    Refusals = 14,
 }
 
 impl StreamKind {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::MeshConnection,
         Self::Logs,
         Self::MeshRequests,
@@ -79,6 +81,7 @@ impl StreamKind {
         Self::Doctor,
         Self::EdgeRelay,
         Self::Forward,
+        Self::Refusals,
     ];
 
     fn from_byte(byte: u8) -> Option<Self> {
@@ -101,6 +104,7 @@ impl StreamKind {
             | Self::Volumes
             | Self::Containers
             | Self::Doctor
+            | Self::Refusals
             | Self::Forward => false,
         }
     }

@@ -108,6 +108,11 @@ impl Subject {
         Self::new(SubjectKind::Certificate, name)
     }
 
+    /// Returns the subject for the host of routes.
+    pub fn host(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Host, name)
+    }
+
     /// Returns the repository with this name.
     pub fn repository(name: impl Into<String>) -> Self {
         Self::new(SubjectKind::Repository, name)
@@ -153,6 +158,8 @@ string_enum! {
         Stack = "stack",
         /// A certificate for routes.
         Certificate = "certificate",
+        /// The host of routes.
+        Host = "host",
         /// A restic repository.
         Repository = "repository",
         /// A receiver of alerts.
@@ -384,6 +391,11 @@ string_enum! {
         /// No task accepts connections on a route's target, so the route fails or still uses its
         /// previous target. It replaces `port-closed`. Severity: error.
         RouteUnreachable = "route-unreachable",
+        /// The service of a route's `forward-auth` has no ready task, so the route refuses every
+        /// request. Severity: error.
+        RouteAuthUnavailable = "route-auth-unavailable",
+        /// An operator has put a host into maintenance. Severity: warning.
+        Maintenance = "maintenance",
         /// One of peer's service labels is set on a container or a volume, where it has no effect.
         /// Severity: warning.
         LabelMisplaced = "label-misplaced",

@@ -149,6 +149,14 @@ pub const MAX_ROUTES_PER_SERVICE: usize = 1_024;
 /// Maximum number of a container's ports to which a service's HTTP routes forward. The readiness
 /// probe tests all of them, and as many previous targets, in addition to [`MAX_PROBED_PORTS`].
 pub const MAX_ROUTE_TARGETS: usize = 16;
+/// The most networks in a route's `allow`, or in that of a maintenance.
+pub const MAX_ROUTE_NETWORKS: usize = 256;
+/// The most `header` options of a route.
+pub const MAX_ROUTE_HEADERS: usize = 32;
+/// The longest message of a maintenance.
+pub const MAX_MAINTENANCE_MESSAGE_BYTES: usize = 4 * 1024;
+/// The most hosts in maintenance at one time.
+pub const MAX_MAINTENANCE_HOSTS: usize = 1_000;
 /// Maximum number of HTTP routes in the cluster. Every node holds all of them.
 pub const MAX_CLUSTER_ROUTES: usize = 10_000;
 /// Maximum length of the path of an HTTP route.

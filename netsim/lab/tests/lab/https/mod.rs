@@ -9,6 +9,7 @@ mod extensions;
 mod orders;
 mod pebble;
 mod programs;
+mod rules;
 mod site;
 mod wildcard;
 

@@ -1,11 +1,12 @@
 """Keeps one stream to `backend.py` open through a route, and fails if the stream breaks.
 
-Usage: stream_client.py websocket|grpc|upload ADDRESS HOST CA_FILE SECONDS
+Usage: stream_client.py websocket|grpc|upload ADDRESS HOST CA_FILE SECONDS [USER:PASSWORD]
 
 It sends a message every second, and prints `open` after each one. It never reconnects.
 """
 
 import asyncio
+import base64
 import http.client
 import socket
 import ssl
@@ -15,7 +16,8 @@ import time
 import grpc
 import websockets
 
-KIND, ADDRESS, HOST, CA_FILE, SECONDS = sys.argv[1:]
+KIND, ADDRESS, HOST, CA_FILE, SECONDS, *LOGINS = sys.argv[1:]
+HEADERS = [("authorization", f"Basic {base64.b64encode(it.encode()).decode()}") for it in LOGINS]
 MESSAGES = [f"{number:1024}".encode() for number in range(int(SECONDS))]
 TIMEOUT_SECONDS = 20
 
@@ -38,7 +40,8 @@ async def run_websocket():
     context = ssl.create_default_context(cafile=CA_FILE)
     options = {"sock": connect(), "ssl": context, "server_hostname": HOST}
 
-    async with websockets.connect(f"wss://{HOST}/ws", **options) as connection:
+    url = f"wss://{HOST}/ws"
+    async with websockets.connect(url, extra_headers=HEADERS, **options) as connection:
         for message in MESSAGES:
             await connection.send(message)
             assert await asyncio.wait_for(connection.recv(), TIMEOUT_SECONDS) == message
@@ -56,7 +59,8 @@ def run_grpc():
     call = channel.stream_stream("/test.Echo/Stream")
 
     received = []
-    for message in call(paced_messages(), timeout=len(MESSAGES) + TIMEOUT_SECONDS):
+    seconds = len(MESSAGES) + TIMEOUT_SECONDS
+    for message in call(paced_messages(), timeout=seconds, metadata=HEADERS):
         received.append(message)
         report_progress()
     assert received == MESSAGES, f"received {len(received)} messages"

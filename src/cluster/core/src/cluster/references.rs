@@ -9,6 +9,8 @@
 //! order. If a node has a revision but not one of its objects, that object was therefore removed.
 
 use super::StoreExt;
+use crate::stacks::split_suffix;
+use peer_api_types::VERSION_OF_LABEL;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::networks::{Ipv4Net, OverlayAttachment, is_node_local};
 use peer_model::record::{Key, Value};
@@ -16,7 +18,8 @@ use peer_model::secrets::{
     FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork,
     secret_driver,
 };
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{RouteFile, ServiceSpec};
+use peer_model::stacks::ROTATED_LABEL;
 use peer_model::tasks::Task;
 use peer_store::Store;
 use std::net::Ipv4Addr;
@@ -79,11 +82,30 @@ impl<'a> Resolver<'a> {
             .networks
             .iter()
             .map(move |network| (ObjectKind::Network, self.network_id(network)));
+        let route_files = spec
+            .route_files()
+            .filter_map(move |file| self.route_file(&file));
+
         container
             .files
             .iter()
             .map(|file| (file.kind, file.id.object()))
             .chain(networks)
+            .chain(route_files.map(|object| (object.kind, object.id)))
+    }
+
+    /// Returns the version that a rule of a route uses: the latest rotation after the one that the
+    /// rule names, or else that one.
+    pub fn route_file(self, file: &RouteFile) -> Option<&'a Object> {
+        let id = ObjectId::from_name(self.cluster, file.kind, &file.name);
+        let (base, number) = split_suffix(&file.name);
+
+        let is_later_rotation = |object: &&Object| {
+            rotated_name(object) == Some(base) && split_suffix(&object.name).1 > number
+        };
+        let rotations = self.store.objects(file.kind).filter(is_later_rotation);
+        let latest = rotations.max_by_key(|object| split_suffix(&object.name).1);
+        latest.or_else(|| self.store.object(file.kind, id))
     }
 
     /// Returns the keys of the records that [`Resolver::resolve`] can read for a task on `node`.
@@ -273,6 +295,12 @@ impl<'a> Resolver<'a> {
 
         overlay
     }
+}
+
+/// Returns the name of an object's first version, if an operator has created it as a rotation.
+pub fn rotated_name(object: &Object) -> Option<&str> {
+    let base = object.labels.get(VERSION_OF_LABEL)?;
+    object.labels.contains_key(ROTATED_LABEL).then_some(base)
 }
 
 /// Returns the keys of a network's record and of its subnet.

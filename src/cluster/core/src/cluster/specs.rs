@@ -8,12 +8,13 @@
 
 use super::StoreExt;
 use crate::outbox::Outbox;
-use peer_model::ids::ServiceId;
+use peer_model::ids::{ClusterId, ServiceId};
 use peer_model::record::RevisionId;
 use peer_model::services::Revision;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
 use peer_model::tasks::Task;
 use peer_store::Store;
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
@@ -23,6 +24,8 @@ pub struct SpecCache {
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
     /// The revisions that were deleted since the last [`SpecCache::prune`].
     deleted: Vec<(ServiceId, RevisionId)>,
+    /// For each service that has routes with `forward-auth`, the services and ports that they name.
+    auth_targets: BTreeMap<ServiceId, BTreeSet<(ServiceId, u16)>>,
 }
 
 impl SpecCache {
@@ -127,6 +130,45 @@ impl SpecCache {
     /// Returns the spec that a service should run.
     pub fn current(&self, service: ServiceId, store: &Store) -> Option<&Arc<ServiceSpec>> {
         self.get(store.service(service)?.current)
+    }
+
+    /// Reads the `forward-auth` options of a service that has changed. Returns the services whose
+    /// [`Self::auth_ports`] may differ now.
+    pub fn update_auth_targets(
+        &mut self,
+        id: ServiceId,
+        cluster: ClusterId,
+        store: &Store,
+    ) -> BTreeSet<ServiceId> {
+        let routes = match (store.service(id), self.current(id, store)) {
+            (None, _) => &[][..],
+            (Some(_), Some(spec)) => &spec.routes,
+            // The earlier routes are served until the spec arrives.
+            (Some(_), None) => return BTreeSet::new(),
+        };
+
+        let options = routes.iter().flat_map(|route| &route.rules.forward_auth);
+        let new = options.map(|it| (ServiceId::from_name(cluster, &it.service), it.port));
+        let new = BTreeSet::from_iter(new);
+
+        let old = self.auth_targets.remove(&id).unwrap_or_default();
+        let changed = old
+            .symmetric_difference(&new)
+            .map(|(service, _)| *service)
+            .collect();
+        if !new.is_empty() {
+            self.auth_targets.insert(id, new);
+        }
+        changed
+    }
+
+    /// Returns the ports of a service that routes have in their `forward-auth`.
+    pub fn auth_ports(&self, id: ServiceId) -> BTreeSet<u16> {
+        let targets = self.auth_targets.values().flatten();
+        targets
+            .filter(|(service, _)| *service == id)
+            .map(|(_, port)| *port)
+            .collect()
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

@@ -354,6 +354,7 @@ impl EventRecorder {
             | Key::TaskHistoryLimit
             | Key::NetworkSettings
             | Key::EdgeSettings
+            | Key::Maintenance(_)
             | Key::MetricsToken
             | Key::Subnet(_)
             | Key::VirtualIps(_)

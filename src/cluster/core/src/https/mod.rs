@@ -6,6 +6,7 @@
 //! | [`records`] | What the records mean for one host, on any node |
 //! | [`planner`] | The leader's decisions, as a function of the records and the time |
 //! | [`publisher`] | The table of this node's data plane, and a worker's requests for keys |
+//! | [`files`] | The same for the secrets and configs that the rules of routes need |
 //! | [`key_holders`] | Which nodes may hold keys, and the consequences when one no longer may |
 //!
 //! An *attempt* is one try to get a certificate or an account from the certificate authority (CA),
@@ -25,6 +26,7 @@
 pub(crate) mod commands;
 pub(crate) mod conditions;
 pub(crate) mod controller;
+pub(crate) mod files;
 pub mod key_holders;
 pub mod planner;
 mod publisher;

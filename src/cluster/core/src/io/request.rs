@@ -374,6 +374,17 @@ pub enum Request {
     },
     /// Makes every node serve the TCP API on this port, or on none.
     SetApiPort(Option<u16>),
+    /// Makes every node respond to the requests for a host with 503.
+    BeginMaintenance {
+        /// The host of a route.
+        host: HostName,
+        /// The text of the response, or empty for the default.
+        message: String,
+        /// The clients that still reach the routes.
+        allow: Vec<peer_model::https::edge::IpNet>,
+    },
+    /// Ends the maintenance of a host.
+    EndMaintenance(HostName),
 }
 
 impl From<StackRequest> for Request {

@@ -11,6 +11,7 @@ use crate::io::Notice;
 use crate::work::Change;
 use crate::{Core, disk};
 use peer_model::ids::NodeId;
+use peer_model::ids::ServiceId;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 
@@ -35,6 +36,10 @@ impl Core {
             self.refresh_keys();
         }
         self.certificates.record_changed(&key, &self.cluster);
+        self.route_files.record_changed(&key, &self.cluster);
+        if let Key::Service(id) | Key::Revision(id, _) = key {
+            self.update_auth_services(id);
+        }
 
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.record_changed(&key);
@@ -53,6 +58,18 @@ impl Core {
         }
 
         self.act_on_record(key, now);
+    }
+
+    /// Routes to the services that the `forward-auth` of a changed service names.
+    fn update_auth_services(&mut self, user: ServiceId) {
+        let ClusterState {
+            id, store, specs, ..
+        } = &mut self.cluster;
+
+        for service in specs.update_auth_targets(user, *id, store) {
+            self.local.record_changed(&Key::Service(service), store);
+            self.routes.record_changed(&Key::Service(service), store);
+        }
     }
 
     /// Carries out the immediate consequences of a changed record. Most kinds have none.

@@ -8,6 +8,7 @@
 //! | [`ownership`] | The stack that a record belongs to |
 //! | [`territory`] | What a grant's stacks have, and what the client may see |
 //! | [`specs`], [`objects`] | The checks of a service, and of a secret, config or network |
+//! | [`routes`] | The checks of a route, and of what its rules refer to |
 //! | [`writes`] | The check of the records that a command changes |
 //! | [`lookalikes`] | The check that protects an administrator's new stack from names taken earlier |
 //!
@@ -27,6 +28,7 @@
 mod lookalikes;
 mod objects;
 pub(crate) mod ownership;
+mod routes;
 mod specs;
 mod territory;
 mod writes;
@@ -37,6 +39,7 @@ use crate::cluster::ClusterState;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::query::Query;
+use peer_model::https::host::HostName;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec;
@@ -70,6 +73,8 @@ pub enum Subject<'a> {
     Volume(&'a str),
     /// The pushed image with this name.
     Image(&'a str),
+    /// All routes of this host.
+    Host(&'a HostName),
     /// The operation on a backup repository with this id.
     Operation(u64),
 }
@@ -110,6 +115,7 @@ impl Subject<'_> {
             Self::ObjectSpec(kind, json) => territory.check_object(kind, json, cluster),
             Self::Volume(name) => territory.check_mountable(name, cluster),
             Self::Image(name) => territory.check_image_name(name),
+            Self::Host(host) => territory.check_whole_host(host),
             Self::Operation(id) => check_operation(id, territory, &cluster.store),
         }
     }
@@ -169,8 +175,8 @@ pub(crate) fn grant_of(
         None => "was revoked, or was not issued by this cluster",
     };
     Err(RequestError::forbidden(format!(
-        "the certificate of client {0} {problem}; issue a new one with `peer cert issue --client \
-         {0} --role ROLE`",
+        "the certificate of client {0} {problem}; an administrator can issue a new one with \
+         `peer cert issue --client {0}`",
         client.name
     )))
 }

@@ -71,11 +71,16 @@ impl Territory {
 
         let noun = kind.as_str();
         let advice = match kind {
-            ObjectKind::Network => format!("issue a certificate with --network {name}"),
-            _ => format!("create one with the label {STACK_LABEL}=STACK"),
+            ObjectKind::Network => {
+                format!("have an administrator issue a certificate with --network {name}")
+            }
+            _ => format!(
+                "have an administrator deploy the stack with it once, or create it with `peer \
+                 {noun} create --label {STACK_LABEL}=STACK`"
+            ),
         };
         Err(RequestError::forbidden(format!(
-            "this client's stacks have no {noun} {name:.80}: have an administrator {advice}"
+            "this client's stacks have no {noun} {name:.80}: {advice}"
         )))
     }
 }
@@ -101,7 +106,8 @@ fn check_file_fields(spec_json: &str) -> Result<(), RequestError> {
         name: _,
         labels: _,
         data: _,
-        ..
+        // The cluster does not read unknown keys.
+        extra: _,
     } = parse(spec_json)?;
 
     match driver {
@@ -125,7 +131,7 @@ fn check_network_fields(spec_json: &str) -> Result<(), RequestError> {
         enable_ipv6: _,
         internal: _,
         attachable: _,
-        ..
+        extra: _,
     } = parse(spec_json)?;
 
     // The other drivers attach containers to the node's own interfaces.

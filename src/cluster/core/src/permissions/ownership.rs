@@ -45,6 +45,11 @@ pub fn stack_of_record(key: &Key, cluster: &ClusterState) -> Option<String> {
         | Key::JobRuns(id, _) => specs.current(*id, store)?.stack()?,
         Key::Task(id) | Key::TaskStatus(id) => specs.get(store.task(*id)?.revision)?.stack()?,
         Key::Object(kind, id) => store.object(*kind, *id)?.stack()?,
+        Key::Maintenance(host) => {
+            let mut routes = specs.all_routes(store);
+            let (service, _) = routes.find(|(_, route)| route.host == *host)?;
+            specs.get(service.current)?.stack()?
+        }
         Key::Volume(name) => return stack_of_volume(name, cluster),
         Key::PushedImage(name) => {
             let uses = |_: &Service, spec: &ServiceSpec| {

@@ -14,7 +14,7 @@ use peer_model::ids::{PublicId, ServiceId};
 use peer_model::images::pushed::content::is_content_image;
 use peer_model::images::{ImageRef, LOCAL_REGISTRY};
 use peer_model::secrets::ObjectKind;
-use peer_model::spec::{ROUTE_LABEL_PREFIX, STACK_LABEL, ServiceSpec, SpecError};
+use peer_model::spec::{STACK_LABEL, ServiceSpec, SpecError};
 use peer_model::volumes::Bindings;
 
 const NETWORKS_FIELD: &str = "TaskTemplate.Networks";
@@ -66,7 +66,7 @@ impl Territory {
                 "Name",
                 format!(
                     "this client may not use the name {name:.80}: it must start with {stack}_, and \
-                     must not be a name of another stack"
+                     must not be taken by an object of another stack or of none"
                 ),
             ));
         }
@@ -97,7 +97,7 @@ impl Territory {
         }
         self.check_aliases(spec, cluster)?;
         self.check_ports(spec)?;
-        self.check_routes(spec)
+        self.check_routes(spec, cluster)
     }
 
     /// Fails if a spec exceeds the baseline, or has a foreign secret, config or network. The error's
@@ -184,21 +184,7 @@ impl Territory {
 
     /// Fails for a reference that could select a pushed image of another stack.
     fn check_image(&self, reference: &str, cluster: &ClusterState) -> Result<(), RequestError> {
-        let image = ImageRef::parse(reference);
-        if !self.grant().is_limited() && !selects_local_image(image) {
-            return Ok(());
-        }
-
-        let mut pushed = cluster.store.pushed_images();
-        let is_pushed = pushed.any(|it| Resource::image(&it.name) == Resource::image(reference));
-        let is_permitted = if selects_local_image(image) {
-            false
-        } else if is_pushed || is_content_image(reference) {
-            self.sees_image(reference) || self.runs_image(reference, cluster)
-        } else {
-            true
-        };
-        if is_permitted {
+        if self.may_run_image(reference, cluster) {
             return Ok(());
         }
 
@@ -211,10 +197,31 @@ impl Territory {
         ))
     }
 
-    /// Returns true if a revision of the client's services has exactly this reference.
-    fn runs_image(&self, reference: &str, cluster: &ClusterState) -> bool {
-        let mut specs = cluster.specs.all().values();
-        specs.any(|spec| self.grant().covers(spec.stack()) && images_of(spec).contains(&reference))
+    fn may_run_image(&self, reference: &str, cluster: &ClusterState) -> bool {
+        let image = ImageRef::parse(reference);
+        if selects_local_image(image) {
+            return false;
+        }
+        if !self.grant().is_limited() || self.image_references.contains(reference) {
+            return true;
+        }
+
+        // A node selects a pushed image by its id, whatever name precedes that digest.
+        let pushed = Vec::from_iter(cluster.store.pushed_images());
+        if let Some(digest) = image.digest {
+            let mut holders = pushed.iter().filter(|it| it.has_id(digest)).peekable();
+            if holders.peek().is_some() && !holders.any(|it| self.sees_image(&it.name)) {
+                return false;
+            }
+        }
+
+        let is_pushed = pushed
+            .iter()
+            .any(|it| Resource::image(&it.name) == Resource::image(reference));
+        if is_pushed || is_content_image(reference) {
+            return self.sees_image(reference);
+        }
+        true
     }
 
     /// Fails if a task would answer to the name of a foreign service on a shared network.
@@ -270,33 +277,6 @@ impl Territory {
                 _ => continue,
             };
             return Err(RequestError::forbidden_field("EndpointSpec.Ports", reason));
-        }
-        Ok(())
-    }
-
-    fn check_routes(&self, spec: &ServiceSpec) -> Result<(), RequestError> {
-        for route in &spec.routes {
-            let host = &route.host;
-            let address = Resource::Route(host.clone(), route.path.clone());
-            if self.own.contains(&address) && !self.foreign.contains(&address) {
-                continue;
-            }
-
-            // Another path of a foreign host would take its requests and its cookies.
-            let resource = Resource::Host(host.clone());
-            let reason = if !self.grant().has_host(host) && !self.own.contains(&resource) {
-                format!(
-                    "this client may not route the host {host}: have an administrator issue a \
-                     certificate with --route-host {host}"
-                )
-            } else if self.foreign.contains(&resource) {
-                format!("the host {host} is in use outside this client's stacks")
-            } else {
-                continue;
-            };
-
-            let field = format!("Labels.{ROUTE_LABEL_PREFIX}{}", route.name);
-            return Err(RequestError::forbidden_field(&field, reason));
         }
         Ok(())
     }

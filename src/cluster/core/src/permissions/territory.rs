@@ -11,6 +11,7 @@ use crate::cluster::references::Resolver;
 use crate::images::commands::images_of;
 use crate::io::{RequestError, ResourceKind};
 use crate::query::Query;
+use crate::stacks::split_suffix;
 use peer_api_types::{Condition, ConditionKind, ErrorCode, SubjectKind};
 use peer_model::backups::Target;
 use peer_model::deletion::Data;
@@ -21,7 +22,7 @@ use peer_model::images::pushed::content::IMAGE_PREFIX;
 use peer_model::record::RevisionId;
 use peer_model::secrets::{Object, ObjectKind};
 use peer_model::services::Service;
-use peer_model::spec::{Protocol, ServiceSpec, SpecError};
+use peer_model::spec::{AuthService, Protocol, RouteFile, ServiceSpec, SpecError};
 use peer_model::trust::grant::Grant;
 use peer_model::volumes::Bindings;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,10 @@ pub(super) enum Resource {
     Host(HostName),
     /// A host and a path.
     Route(HostName, String),
+    /// A secret or config that a route's rule names, without the suffix of its version.
+    RouteFile(ObjectKind, String),
+    /// The value of a route's `forward-auth`.
+    AuthService(AuthService),
     /// A published port. 0 stands for all that are assigned automatically.
     Port(Protocol, u16),
 }
@@ -50,6 +55,10 @@ pub(super) enum Resource {
 impl Resource {
     pub fn image(reference: &str) -> Self {
         Self::Image(ImageRef::parse(reference).familiar().name.to_owned())
+    }
+
+    pub fn route_file(file: &RouteFile) -> Self {
+        Self::RouteFile(file.kind, split_suffix(&file.name).0.to_owned())
     }
 
     /// Returns true for data. It stays with a stack even after its services have stopped using it.
@@ -77,6 +86,8 @@ pub struct Territory {
     foreign_stacks: BTreeSet<String>,
     /// The volumes that the files of the own stacks declare, as opposed to external ones.
     declared_volumes: BTreeSet<String>,
+    /// The exact image references of the own revisions.
+    pub(super) image_references: BTreeSet<String>,
     /// The data that a closed service uses.
     pub(super) closed_data: BTreeSet<Resource>,
     /// The reason why each closed revision is closed.
@@ -100,6 +111,7 @@ impl Territory {
             foreign: BTreeSet::new(),
             foreign_stacks: BTreeSet::new(),
             declared_volumes: BTreeSet::new(),
+            image_references: BTreeSet::new(),
             closed_data: BTreeSet::new(),
             closed_revisions: BTreeMap::new(),
             closed_stacks: BTreeSet::new(),
@@ -128,6 +140,8 @@ impl Territory {
         if let Some(stack) = spec.stack().filter(|it| self.grant.covers(Some(it))) {
             let declared = spec.volumes_of_stack(stack, service.public_id(), &cluster.store);
             self.declared_volumes.extend(declared);
+            self.image_references
+                .extend(images_of(spec).into_iter().map(str::to_owned));
         }
     }
 
@@ -264,7 +278,8 @@ impl Territory {
     pub fn check_open(&self, name: &str, revision: RevisionId) -> Result<(), RequestError> {
         match self.closed_revisions.get(&revision) {
             Some(reason) => Err(RequestError::forbidden(format!(
-                "only an administrator may change or enter service {name}, because it has {reason}"
+                "only an administrator may change or enter service {name}, because it has {reason}; \
+                 a deploy passes only if it leaves that service unchanged"
             ))),
             None => Ok(()),
         }
@@ -279,7 +294,20 @@ impl Territory {
     pub(super) fn may_use_object(&self, object: &Object) -> bool {
         let is_shared =
             object.kind == ObjectKind::Network && self.grant.networks.contains(&object.name);
-        is_shared || self.owns_object(object)
+        is_shared || self.owns_object(object) || self.was_given(object)
+    }
+
+    /// Returns true for a secret or config of no stack that an administrator has named after one of
+    /// the client's stacks, and has given only to those.
+    fn was_given(&self, object: &Object) -> bool {
+        if object.kind == ObjectKind::Network || object.stack().is_some() {
+            return false;
+        }
+
+        let is_shared = self
+            .foreign
+            .contains(&Resource::Object(object.kind, object.id));
+        self.has_own_prefix(&object.name) && self.is_in_use(object) && !is_shared
     }
 
     /// Returns true if the client may list a secret, config or network. That includes a foreign
@@ -416,7 +444,7 @@ impl Territory {
             SubjectKind::Service => self.sees_service(name),
             SubjectKind::Volume => self.sees_volume(name),
             SubjectKind::Network => self.own.contains(&Resource::Network(name.clone())),
-            SubjectKind::Certificate => self.sees_host(name),
+            SubjectKind::Certificate | SubjectKind::Host => self.sees_host(name),
             // The other conditions of the cluster and of nodes can name anything.
             _ => matches!(
                 condition.kind,
@@ -534,6 +562,8 @@ fn resources_of(service: &Service, spec: &ServiceSpec, cluster: &ClusterState) -
     for route in &spec.routes {
         resources.push(Resource::Host(route.host.clone()));
         resources.push(Resource::Route(route.host.clone(), route.path.clone()));
+        resources.extend(route.rules.files().map(|file| Resource::route_file(&file)));
+        resources.extend(route.rules.forward_auth.clone().map(Resource::AuthService));
     }
     resources
 }

@@ -103,8 +103,8 @@ impl Territory {
             (Key::PushedImage(name), None) if self.sees_image(name) => Ok(()),
             (Key::PushedImage(name), _) => self.check_image_name(name),
 
-            // The rule of the command has checked the stack or the volume that these are for.
-            (Key::ReleasePart(_) | Key::RepositoryWork(_), _) => Ok(()),
+            // The rule of the command has checked the stack, volume or host that these are for.
+            (Key::ReleasePart(_) | Key::RepositoryWork(_) | Key::Maintenance(_), _) => Ok(()),
 
             _ => Err(RequestError::forbidden(
                 "only an administrator may change the cluster's settings".to_owned(),

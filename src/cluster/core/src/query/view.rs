@@ -362,10 +362,23 @@ pub struct RouteView {
     /// The port to which the requests still go, if the target has changed and no task accepts
     /// connections on it.
     pub previous_target: Option<u16>,
+    /// Why a rule refuses every request, with the next step.
+    pub rule_fault: Option<RuleFault>,
+    /// The maintenance of the route's host.
+    pub maintenance: Option<peer_model::https::maintenance::Maintenance>,
     /// The service that keeps requests from the route.
     pub conflict: Option<RouteConflict>,
     /// The nodes that cannot open the HTTP or HTTPS port. It is the same for all routes.
     pub blocked_nodes: Arc<[BlockedNode]>,
+}
+
+/// The reason why a rule of a route refuses every request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RuleFault {
+    /// What is missing.
+    pub cause: String,
+    /// The next step.
+    pub fix: String,
 }
 
 /// A container on this node to which a route forwards requests.

@@ -7,7 +7,7 @@ use crate::canary::commands as canary;
 use crate::command::audit::Accessed;
 use crate::command::definition::{Action, Definition, Sender};
 use crate::command::write::ValidatedWrite;
-use crate::https::commands::{acme_reports, certificates, routes};
+use crate::https::commands::{acme_reports, certificates, maintenance, routes};
 use crate::images::commands as images;
 use crate::io::{BarrierKind, Request, RequestError};
 use crate::jobs::commands as jobs;
@@ -227,6 +227,12 @@ pub fn route(request: &Request) -> Route<'_> {
 
         // Routes and their certificates.
         Request::UpdateEdgeSettings(change) => routes::define_update_settings(change),
+        Request::BeginMaintenance {
+            host,
+            message,
+            allow,
+        } => maintenance::define_begin(host, message, allow),
+        Request::EndMaintenance(host) => maintenance::define_end(host),
         Request::UpdateAcmeSettings(change) => certificates::define_update_settings(change),
         Request::AddCertificate { name, certificate } => {
             certificates::define_add(name, certificate)

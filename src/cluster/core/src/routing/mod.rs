@@ -52,8 +52,9 @@ use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::networks::NetworkSupport;
 use peer_model::record::{Key, RevisionId};
+use peer_model::spec::RouteFile;
 use peer_network::NetworkTable;
-use peer_routing::{CanaryTraffic, PortConflicts, Router};
+use peer_routing::{CanaryTraffic, FileContent, PortConflicts, Router};
 use peer_store::Store;
 use previous_targets::last_converged_revision;
 pub use restrictions::Restrictions;
@@ -111,8 +112,10 @@ pub struct Routes {
     changed_addresses: BTreeSet<TaskId>,
     /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
-    /// True if the settings of the edge may have changed.
+    /// True if the settings of the edge, or the hosts in maintenance, may have changed.
     edge_dirty: bool,
+    /// The next value of [`peer_routing::RouteTable::files`].
+    pub new_files: Option<BTreeMap<RouteFile, FileContent>>,
 
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
@@ -152,6 +155,7 @@ impl Routes {
             changed_addresses: BTreeSet::new(),
             members_dirty: true,
             edge_dirty: false,
+            new_files: None,
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
             impaired: BTreeSet::new(),
@@ -183,7 +187,7 @@ impl Routes {
                 self.restrictions.compare_node(node, store);
                 self.track_description(node, store);
             }
-            Key::EdgeSettings => self.edge_dirty = true,
+            Key::EdgeSettings | Key::Maintenance(_) => self.edge_dirty = true,
             _ => {}
         }
     }

@@ -146,6 +146,10 @@ impl Routes {
 
         if std::mem::take(&mut self.edge_dirty) {
             changed |= self.router.set_edge_settings(cluster.store.edge_settings());
+            changed |= self.router.set_maintenance(cluster.store.maintenances());
+        }
+        if let Some(files) = self.new_files.take() {
+            changed |= self.router.set_files(files);
         }
 
         // The data plane needs the down nodes only if it forwards anything.
@@ -177,15 +181,19 @@ impl Routes {
             return self.remove_routes(id);
         };
         let ports = &service.ports;
-        let routes = cluster.specs.routes(service);
-        if routes.is_empty() && !ports.iter().any(peer_routing::is_routed) {
-            return self.remove_routes(id);
-        }
 
-        // Only the spec shows which ports are private, so no port may open without it.
+        // Only the spec shows which ports are private and which paths are guarded, so nothing may
+        // change without it.
         let Some(spec) = cluster.specs.get(service.current) else {
             return false;
         };
+        let routes = &spec.routes;
+        let auth_ports = cluster.specs.auth_ports(id);
+
+        let has_ports = ports.iter().any(peer_routing::is_routed);
+        if routes.is_empty() && auth_ports.is_empty() && !has_ports {
+            return self.remove_routes(id);
+        }
 
         if !routes.is_empty() {
             let converged = last_converged_revision(id, store);
@@ -196,7 +204,15 @@ impl Routes {
             .tasks_of(id)
             .filter_map(|task| self.endpoint(task, cluster, executor))
             .collect();
+        let auth_names = routes
+            .iter()
+            .flat_map(|route| &route.rules.forward_auth)
+            .map(|auth| auth.service.as_str());
         let published = ServicePorts {
+            auth_services: auth_names
+                .map(|name| (name, ServiceId::from_name(cluster.id, name)))
+                .collect(),
+            auth_ports,
             name: &service.name,
             created: service.created,
             ports,

@@ -117,6 +117,7 @@ fn rotate(
     }
 
     let object = new_object(kind, spec_json, data, cluster, now)?;
+    crate::https::commands::rules::check_rotation(&object, cluster)?;
     let (changes, warnings) = ServiceValidator::new(cluster).switch_to_object(old, &object, now)?;
     Ok(write(object).with(changes, warnings))
 }

@@ -202,6 +202,7 @@ impl<'a> ServiceValidator<'a> {
             ));
         }
         self.check_references(&spec, None, None)?;
+        crate::https::commands::rules::check_new_name(&spec, self.store, self.specs)?;
         warnings.extend(check_writers(
             &spec,
             None,

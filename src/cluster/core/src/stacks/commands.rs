@@ -6,6 +6,7 @@ use super::history::{self, History};
 use super::storage::{self, stack_record};
 use super::trial::Trial;
 use super::{Deployed, checks, plan, removal, undo};
+use crate::cluster::StoreExt;
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::printable;
 use crate::command::definition::{Action, Context, Definition};
@@ -292,6 +293,14 @@ impl Accepted {
             return Ok(());
         };
 
+        if !is_preview && let Some(node) = absent_node_with_volume(draft, cluster) {
+            return Err(StackError::Refused(format!(
+                "the node {} is down, and may have volumes of stack {name} that --ttl would delete: \
+                 wait for that node, or remove it with `peer node rm --force`",
+                cluster.store.hostname(node)
+            )));
+        }
+
         // Variables that were set before the first deploy are the preview's own.
         let has_used_variables = self.stack.variables.is_some() && self.release.number > 1;
         if !is_preview && (has_used_variables || has_services_or_data(name, draft, cluster)) {
@@ -439,6 +448,15 @@ fn with_failure(release: &Release, message: String) -> Release {
         ..Failure::default()
     });
     release
+}
+
+/// Returns a node that could not be searched for the volumes of `draft`, and may therefore have one.
+fn absent_node_with_volume(draft: &Draft, cluster: &ClusterState) -> Option<NodeId> {
+    let services = draft.manifest.services.iter();
+    let nodes = services.flat_map(|service| service.existing_volumes.values());
+    nodes
+        .flat_map(|it| it.parse())
+        .find(|node| !cluster.members.is_reachable(*node) && *node != cluster.me())
 }
 
 /// Returns true if the expiry of the stack `name` would remove something that exists already.

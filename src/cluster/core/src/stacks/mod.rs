@@ -43,6 +43,8 @@ pub(crate) mod trial;
 mod undo;
 mod writer;
 
+pub(crate) use writer::split_suffix;
+
 pub(crate) use data::leftovers_of_service;
 
 use crate::cluster::ClusterState;

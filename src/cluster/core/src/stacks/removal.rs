@@ -4,6 +4,7 @@ use super::Deployed;
 use super::commands::stack_write;
 use super::data::{self, StackData};
 use super::history::History;
+use super::storage::open_manifest;
 use super::trial::Trial;
 use crate::cluster::{Changes, ClusterState};
 use crate::command::versions::require_features;
@@ -12,6 +13,7 @@ use crate::deletion;
 use crate::io::{RequestError, StackError, Warning, WarningCode};
 use crate::secrets;
 use crate::services::commands::ServiceValidator;
+use peer_api_types::VERSION_OF_LABEL;
 use peer_model::ids::ObjectId;
 use peer_model::record::Key;
 use peer_model::secrets::ObjectKind;
@@ -19,6 +21,7 @@ use peer_model::spec::STACK_LABEL;
 use peer_model::stacks::Stack;
 use peer_model::time::Now;
 use peer_store::Store;
+use std::collections::BTreeSet;
 
 /// Validates the removal. It also ends the stack's releases, and rolls nothing back.
 pub fn remove(
@@ -31,7 +34,11 @@ pub fn remove(
 
     let services = Deployed::in_stack(stack, cluster).into_iter();
     let services = Vec::from_iter(services.map(|deployed| deployed.service.id));
-    let objects = objects_of(stack, &cluster.store);
+    let mut objects = objects_of(stack, &cluster.store);
+    if !with_data {
+        let external = external_objects(stack, cluster);
+        objects.retain(|object| !external.contains(object));
+    }
 
     // Only the services show which data is the stack's.
     let mut trial = Trial::new(cluster);
@@ -112,6 +119,28 @@ fn objects_of(stack: &str, store: &Store) -> Vec<(ObjectKind, ObjectId)> {
         .filter(|object| object.labels.get(STACK_LABEL).is_some_and(|it| it == stack))
         .map(|object| (object.kind, object.id))
         .collect()
+}
+
+/// Returns the secrets and configs that the stack's files declare as external, with all versions. They
+/// may have the stack's label, but no deploy would create them again.
+fn external_objects(stack: &str, cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
+    let files = History::of(stack, &cluster.store).current_files();
+    let manifest = files.and_then(|release| open_manifest(release.id, cluster).ok());
+
+    let declared = manifest.into_iter().flat_map(|it| it.objects);
+    let external = declared.filter(|it| it.spec.is_none());
+    let names = BTreeSet::from_iter(external.map(|it| (ObjectKind::from(it.kind), it.name)));
+
+    let mut objects = BTreeSet::new();
+    for kind in [ObjectKind::Secret, ObjectKind::Config] {
+        for object in cluster.store.objects(kind) {
+            let base = object.labels.get(VERSION_OF_LABEL).unwrap_or(&object.name);
+            if names.contains(&(kind, base.clone())) {
+                objects.insert((kind, object.id));
+            }
+        }
+    }
+    objects
 }
 
 /// Returns the deletions of a stack's releases and its own record. The variables stay as long as the

@@ -125,6 +125,8 @@ pub fn admit(
         Message::DataKeyRequest { .. } => true,
         // The receiver checks that an operator has given the worker the label `peer.tls`.
         Message::CertificateKeyRequest { .. } => true,
+        // The receiver checks that the worker serves a route that needs each object.
+        Message::RouteKeyRequest { .. } => true,
         // By listing another node's task and then omitting it, a worker could make the leader
         // conclude that the task has stopped.
         Message::RequestPermits { requests, .. } => {

@@ -77,12 +77,14 @@ impl PortLayout {
         }
 
         let routes = published.routes.iter();
+        let auth_ports = published.auth_ports.iter();
         let layout = Self {
             created: published.created,
             ports,
             access: published.access.clone(),
             route_targets: routes
                 .filter_map(|route| RouteTarget::of(service, route))
+                .chain(auth_ports.map(|port| RouteTarget::for_auth(service, *port)))
                 .collect(),
         };
 

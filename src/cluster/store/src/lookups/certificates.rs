@@ -5,6 +5,7 @@
 use crate::Store;
 use crate::records::KeyKind;
 use peer_model::https::host::HostName;
+use peer_model::https::maintenance::Maintenance;
 use peer_model::https::{
     AcmeAccount, AcmeRegistration, AcmeSettings, AcmeState, Certificate, CertificateId,
     CertificateOrder, KeyGenerations,
@@ -89,6 +90,17 @@ impl Store {
         let values = self.records.values(KeyKind::CertificateOrder);
         values.filter_map(|value| match value {
             Value::CertificateOrder(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+}
+
+impl Store {
+    /// Iterates over the hosts that are in maintenance.
+    pub fn maintenances(&self) -> impl Iterator<Item = &Maintenance> {
+        let values = self.records.values(KeyKind::Maintenance);
+        values.filter_map(|value| match value {
+            Value::Maintenance(maintenance) => Some(&**maintenance),
             _ => None,
         })
     }

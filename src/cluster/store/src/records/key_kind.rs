@@ -44,6 +44,7 @@ pub(crate) enum KeyKind {
     ReleasePart,
     Deletion,
     Leftover,
+    Maintenance,
     Unknown,
 }
 
@@ -82,6 +83,7 @@ impl KeyKind {
             Key::Release(..) => KeyKind::Release,
             Key::ReleasePart(_) => KeyKind::ReleasePart,
             Key::Deletion(_) => KeyKind::Deletion,
+            Key::Maintenance(_) => KeyKind::Maintenance,
             Key::Leftover(_) => KeyKind::Leftover,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,

@@ -45,3 +45,39 @@ pub fn is_forwarding_header(name: &str) -> bool {
         _ => false,
     }
 }
+
+/// The starts of the headers in which Authelia, authentik, oauth2-proxy and similar services
+/// describe a user.
+const IDENTITY_PREFIXES: [&str; 12] = [
+    "remote-",
+    "x-auth-request-",
+    "x-authentik-",
+    "x-forwarded-access-token",
+    "x-forwarded-email",
+    "x-forwarded-groups",
+    "x-forwarded-preferred-username",
+    "x-forwarded-user",
+    "x-pomerium-",
+    "x-remote-",
+    "x-vouch-",
+    "x-webauth-",
+];
+
+/// Returns true for a header that describes a user who has logged in, with any separators.
+pub fn is_identity_header(name: &HeaderName) -> bool {
+    let normal = || {
+        name.as_str()
+            .chars()
+            .map(|it| if is_separator(it) { '-' } else { it })
+    };
+    let has_prefix = |prefix: &&str| normal().take(prefix.len()).eq(prefix.chars());
+    IDENTITY_PREFIXES.iter().any(has_prefix)
+}
+
+/// Removes the headers with which a client could pose as a user. Even a trusted proxy passes them on.
+pub fn remove_identity(headers: &mut HeaderMap) {
+    let forged = Vec::from_iter(headers.keys().filter(|it| is_identity_header(it)).cloned());
+    for name in forged {
+        headers.remove(name);
+    }
+}

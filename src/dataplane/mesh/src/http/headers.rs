@@ -2,7 +2,7 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
-use super::forged::{is_forwarding_header, remove_forged};
+use super::forged::{is_forwarding_header, remove_forged, remove_identity};
 use super::validate::{InvalidRequest, is_number};
 use bytes::Bytes;
 use hyper::header::{
@@ -237,6 +237,7 @@ pub fn rewrite_trailers(trailers: &mut HeaderMap) {
     // Some servers merge trailers into the headers. No proxy reports its client in them, so the
     // sender never counts as trusted (`false`).
     remove_forged(trailers, false);
+    remove_identity(trailers);
 
     // With one of these, hyper never ends an HTTP/2 request, so the replica would seem to hang.
     remove_hop_by_hop(trailers);

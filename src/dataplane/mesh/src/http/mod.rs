@@ -20,6 +20,7 @@ mod client_body;
 #[cfg(test)]
 mod client_fault_tests;
 mod client_stream;
+mod compressed;
 mod discard;
 #[cfg(test)]
 mod discard_tests;
@@ -40,6 +41,8 @@ mod response;
 mod response_body;
 #[cfg(test)]
 mod route_tests;
+#[cfg(test)]
+mod rule_tests;
 mod service;
 mod stall;
 mod stream_end;
@@ -53,11 +56,13 @@ mod validate;
 pub use budget::{NodeBudget, PortBudget};
 pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
-pub use forged::remove_forged;
-pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
+pub use compressed::{Coding, compress_body};
+pub use forged::{is_identity_header, remove_forged, remove_identity};
+pub use headers::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use metered::Download;
 pub use pool::{ClientLeases, Pool, TUNNEL_WINDOW_BYTES};
 pub use reply::{BODY_TOO_LARGE, CLIENT_CLOSED, ProxyError};
+pub use response::{ReplicaResponse, proxy_response};
 pub use service::{Connection, Exchange, Handler, ProxyResponse, ProxyResult, Service};
 pub use stall::STALL_TIMEOUT;
 pub use usage::{ConnectionUsage, PrefetchedBody, StreamBuffers, Ticket, UsageSummary};

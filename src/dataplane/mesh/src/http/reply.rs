@@ -3,7 +3,10 @@
 use super::response_body::ResponseBody;
 use super::validate::InvalidRequest;
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+    X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::{Response, StatusCode};
 use std::borrow::Cow;
 
@@ -26,6 +29,8 @@ pub struct ProxyError {
     pub reason: Cow<'static, str>,
     /// What has failed.
     pub subject: ErrorSubject,
+    /// A further header of the response.
+    header: Option<Box<(HeaderName, HeaderValue)>>,
 }
 
 /// What a [`ProxyError`] is about.
@@ -44,14 +49,28 @@ impl ProxyError {
             status,
             reason: reason.into(),
             subject: ErrorSubject::Forwarding,
+            header: None,
         }
+    }
+
+    /// Adds a header to the response.
+    pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.header = Some(Box::new((name, value)));
+        self
+    }
+
+    /// Returns true if the error describes the cluster, and not the request.
+    pub fn describes_cluster(&self) -> bool {
+        matches!(
+            self.status,
+            StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT
+        )
     }
 
     fn of_body(status: StatusCode, reason: &'static str) -> Self {
         Self {
-            status,
-            reason: reason.into(),
             subject: ErrorSubject::RequestBody,
+            ..Self::new(status, reason)
         }
     }
 
@@ -76,7 +95,11 @@ impl ProxyError {
     /// Returns a response with one line of text.
     pub fn into_response(self) -> Response<ResponseBody> {
         let text = format!("{}\n", self.reason);
-        generated(self.status, PLAIN_TEXT, text)
+        let mut response = generated(self.status, PLAIN_TEXT, text);
+        response
+            .headers_mut()
+            .extend(self.header.map(|header| *header));
+        response
     }
 }
 
@@ -89,9 +112,9 @@ impl From<InvalidRequest> for ProxyError {
 fn generated(
     status: StatusCode,
     content_type: &'static str,
-    text: String,
+    text: impl Into<Bytes>,
 ) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(text))));
+    let mut response = Response::new(ResponseBody::Generated(Some(text.into())));
     *response.status_mut() = status;
 
     let headers = response.headers_mut();
@@ -116,4 +139,20 @@ pub fn challenge(answer: String) -> Response<ResponseBody> {
 /// Returns the response to a load balancer's health check.
 pub fn healthy() -> Response<ResponseBody> {
     generated(StatusCode::OK, PLAIN_TEXT, "ok\n".to_owned())
+}
+
+/// Returns the response of a host that is in maintenance. A browser shows `message` as text.
+pub fn maintenance(message: &str) -> Response<ResponseBody> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let mut response = generated(status, PLAIN_TEXT, format!("{message}\n"));
+
+    let headers = response.headers_mut();
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(RETRY_AFTER, HeaderValue::from_static("60"));
+    response
+}
+
+/// Returns an operator's page for an error.
+pub fn error_page(status: StatusCode, html: Bytes) -> Response<ResponseBody> {
+    generated(status, "text/html; charset=utf-8", html)
 }

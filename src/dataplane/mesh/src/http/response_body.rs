@@ -2,11 +2,13 @@
 //!
 //! A [`BodyJudge`] counts the request's result for the analysis of a canary release.
 
+use super::compressed::CompressedBody;
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
 use crate::routing::TrackedConnection;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -20,6 +22,8 @@ pub enum ResponseBody {
     Generated(Option<Bytes>),
     /// A body that is streamed from a replica.
     Proxied(ProxiedBody),
+    /// One of the others, compressed.
+    Compressed(Box<CompressedBody>),
 }
 
 /// The resources that a request holds until its response has ended.
@@ -67,12 +71,12 @@ impl ProxiedBody {
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = io::Error;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match self.get_mut() {
             Self::Generated(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Proxied(proxied) => {
@@ -93,8 +97,9 @@ impl Body for ResponseBody {
                     Some(Err(_)) => proxied.in_flight = None,
                     None => proxied.finish(),
                 }
-                Poll::Ready(frame)
+                Poll::Ready(frame.map(|result| result.map_err(io::Error::other)))
             }
+            Self::Compressed(compressed) => compressed.poll_next(cx),
         }
     }
 
@@ -102,6 +107,7 @@ impl Body for ResponseBody {
         match self {
             Self::Generated(bytes) => bytes.is_none(),
             Self::Proxied(proxied) => proxied.body.is_end_stream(),
+            Self::Compressed(compressed) => compressed.has_ended(),
         }
     }
 
@@ -111,6 +117,7 @@ impl Body for ResponseBody {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
             }
             Self::Proxied(proxied) => proxied.body.size_hint(),
+            Self::Compressed(_) => SizeHint::default(),
         }
     }
 }

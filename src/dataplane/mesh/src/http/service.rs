@@ -78,6 +78,19 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// Starts a request of the proxy itself, without a body. Its memory counts as this one's.
+    pub fn subrequest(&self, head: Parts) -> Self {
+        let usage = self.usage().cloned();
+
+        Self {
+            context: self.context,
+            client: self.client,
+            head,
+            body: Upload::empty(),
+            admission: usage.map_or(AdmissionState::Refused, AdmissionState::Admitted),
+        }
+    }
+
     /// Returns the record of the request's memory, if the request has been admitted.
     pub(super) fn usage(&self) -> Option<&Arc<RequestUsage>> {
         match &self.admission {

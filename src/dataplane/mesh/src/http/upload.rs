@@ -40,6 +40,17 @@ impl Upload {
         }
     }
 
+    /// Returns the body of a request that has none.
+    pub fn empty() -> Self {
+        Self {
+            body: None,
+            is_h2: false,
+            is_discardable: false,
+            remaining_bytes: 0,
+            usage: None,
+        }
+    }
+
     /// Waits until the request may start, and counts the body from then on. Returns `None` if the
     /// request must be refused.
     pub async fn wait_for_turn(&mut self, ticket: Ticket) -> Option<Arc<RequestUsage>> {

@@ -6,6 +6,7 @@
 //! A thread writes the lines, so that a request never waits for the log. Lines that do not fit into
 //! its queue are dropped, and a warning in the same log counts them.
 
+use crate::view::Guard;
 use hyper::{Request, StatusCode, Version};
 use peer_model::https::edge::EdgeSettings;
 use std::fmt::Display;
@@ -40,6 +41,8 @@ pub struct AccessEntry {
     host: String,
     path: String,
     error: Option<String>,
+    /// The guard that has refused the request.
+    pub refused_by: Option<Guard>,
 }
 
 impl AccessEntry {
@@ -51,6 +54,7 @@ impl AccessEntry {
             host: host.to_owned(),
             path: shorten(request.uri().path()).to_owned(),
             error: None,
+            refused_by: None,
         }
     }
 
@@ -213,6 +217,7 @@ fn write_request(line: RequestLine) {
         status = line.status.as_u16(),
         latency_ms = line.latency.as_micros() as f64 / 1_000.0,
         service = line.service.as_deref(),
+        refused_by = line.request.refused_by.map(Guard::as_str),
         error = line.request.error.as_deref(),
         "request"
     );

@@ -13,7 +13,8 @@
 //! 3. The request is an ACME challenge for a host whose certificate the cluster orders: the answer,
 //!    or 404.
 //! 4. No route matches, or the route has `tls=off` and the connection has TLS: 404. But
-//!    [`HEALTH_PATH`] gets 200 if no route matches.
+//!    [`HEALTH_PATH`] gets 200 if no route matches, or if a guard of the route could refuse it. A
+//!    path that a replica could take for that of another, guarded route gets 400.
 //! 5. The route redirects to another host or to HTTPS: 308. But a proxy that is not trusted, and
 //!    reports that its client already uses HTTPS, gets 508 instead of an endless redirect.
 //! 6. The declared length of the body exceeds `max-body`: 413.
@@ -28,8 +29,9 @@ pub mod tests;
 
 use super::access_log::AccessEntry;
 use super::forwarded;
-use crate::http::{BODY_TOO_LARGE, CLIENT_CLOSED, ProxyError, remove_forged};
+use crate::http::{BODY_TOO_LARGE, CLIENT_CLOSED, ProxyError, remove_forged, remove_identity};
 use crate::routing::{ActiveRoute, RoutingState};
+use crate::view::Guard;
 use host::{authority_of, normalize_host, split_authority};
 use hyper::body::Body;
 use hyper::header::HeaderValue;
@@ -37,12 +39,14 @@ use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, StatusCode, Uri};
 use lookup::Lookup;
+use peer_model::https::edge::IpNet;
 use peer_model::https::host::HostName;
+use peer_model::https::maintenance::Maintenance;
 use peer_model::https::url_path::PathError;
-use peer_model::spec::ProxyRoute;
+use peer_model::spec::{ProxyRoute, RouteRules};
 use peer_routing::{Frontend, ServedRoute};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// The path for the health checks of load balancers, which often cannot set the host.
@@ -66,7 +70,11 @@ pub struct EdgeRequest {
     pub client_ip: IpAddr,
     /// True if the client has used TLS, to the edge or to a trusted proxy.
     pub is_secure: bool,
+    /// The maintenance of the host, if a route has matched.
+    pub maintenance: Option<Arc<Maintenance>>,
     route: Option<Arc<ActiveRoute>>,
+    /// The guard that has refused the request.
+    refused_by: OnceLock<Guard>,
     is_trusted_proxy: bool,
     started: Instant,
     status: StatusCode,
@@ -107,6 +115,8 @@ pub enum Refusal {
     HostMismatch,
     #[error("invalid request: {0}")]
     Path(#[from] PathError),
+    #[error("invalid request: this path is another spelling of a protected one")]
+    ResemblesGuarded,
     #[error("the URL is too long")]
     UrlTooLong,
     #[error("this connection's certificate does not cover the host: open a new connection")]
@@ -128,7 +138,7 @@ impl Refusal {
     /// Returns the status of the response.
     pub fn status(self) -> StatusCode {
         match self {
-            Self::HostMismatch | Self::Path(_) => StatusCode::BAD_REQUEST,
+            Self::HostMismatch | Self::Path(_) | Self::ResemblesGuarded => StatusCode::BAD_REQUEST,
             Self::UrlTooLong => StatusCode::URI_TOO_LONG,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoRoute | Self::InvalidToken => StatusCode::NOT_FOUND,
@@ -192,8 +202,18 @@ impl EdgeRequest {
             }
         }
 
+        let refused_by = match action {
+            Action::Refuse(Refusal::ResemblesGuarded) => OnceLock::from(Guard::Path),
+            _ => OnceLock::new(),
+        };
+
         Self {
             action,
+            refused_by,
+            maintenance: lookup
+                .route
+                .and_then(|it| routes.maintenance(&host, it))
+                .cloned(),
             client_ip: client_ip.to_canonical(),
             route: lookup.route.cloned(),
             is_secure: lookup.is_secure(),
@@ -216,9 +236,34 @@ impl EdgeRequest {
         self.route.as_ref().map(|route| route.served.as_ref())
     }
 
+    /// Returns the rules of the route that has matched.
+    pub fn rules(&self) -> Option<&RouteRules> {
+        self.served().map(|served| &served.route.rules)
+    }
+
+    /// Returns true if one of `networks` contains the client.
+    pub fn is_from(&self, networks: &[IpNet]) -> bool {
+        networks.iter().any(|it| it.contains(&self.client_ip))
+    }
+
+    /// Returns the start of the client's path that the replica does not receive.
+    pub fn stripped_prefix(&self) -> Option<&str> {
+        let route = &self.served()?.route;
+        let is_stripped = route.proxy()?.strip_path && route.path != "/";
+        is_stripped.then_some(route.path.as_str())
+    }
+
+    /// Records for the metrics and the access log that `guard` has refused the request.
+    pub fn record_refusal(&self, guard: Guard) {
+        let _ = self.refused_by.set(guard);
+    }
+
     /// Removes forged headers and sets the replica's path. Call this before the proxy's rewriting.
     pub fn sanitize(&self, parts: &mut Parts) -> Result<(), Refusal> {
         remove_forged(&mut parts.headers, self.is_trusted_proxy);
+        if self.served().is_some_and(|served| served.trusts_identity) {
+            remove_identity(&mut parts.headers);
+        }
 
         if let Action::Forward(forward) = &self.action
             && let Some(target) = &forward.target
@@ -246,11 +291,13 @@ impl EdgeRequest {
 impl Drop for EdgeRequest {
     fn drop(&mut self) {
         let latency = self.started.elapsed();
+        let refused_by = self.refused_by.get().copied();
         if let Some(route) = &self.route {
-            route.record(self.status, latency);
+            route.record(self.status, latency, refused_by);
         }
 
-        if let Some(entry) = self.log.take() {
+        if let Some(mut entry) = self.log.take() {
+            entry.refused_by = refused_by;
             let service = self.served().map(|served| served.service_name.as_str());
             entry.write(self.client_ip, service, self.status, latency);
         }

@@ -41,14 +41,14 @@ pub fn check(
     };
 
     // The engine could turn any other path into a route with another permission.
-    if reach != Reach::Image && !segments.iter().all(|segment| request::is_plain(segment)) {
+    if reach != Reach::Pattern && !segments.iter().all(|segment| request::is_plain(segment)) {
         return Err(refusal("the path has a character that no name has"));
     }
 
     match reach {
         Reach::Unlimited if grant.is_limited() => {
             return Err(refusal(
-                "it shows all stacks, and this client is limited to some",
+                "it shows all stacks, and this client is limited to some: use `peer stack ps` or `peer status`",
             ));
         }
         Reach::Stack => permissions::check_stack(grant, named_object(segments))?,

@@ -7,12 +7,13 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use peer_api_types::MaintenanceRequest;
 use peer_api_types::{
     TlsCertificateAdd, TlsSettingsUpdate, TlsWriteResponse, Warning, WarningCode,
 };
 use peer_core::io::Request;
 use peer_identity::site_certs;
-use peer_model::https::edge::{EdgeSettingsChange, IpNet};
+use peer_model::https::edge::{EdgeSettingsChange, IpNet, parse_client_network};
 use peer_model::https::host::HostName;
 use peer_model::https::{AcmeSettingsChange, SecretText, UnsealedExternalAccount};
 use peer_operations::SnapshotScope;
@@ -26,6 +27,10 @@ pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     let snapshot = api.agent.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
     render::https::add_redirect_loops(&mut routes, &https.routes, &snapshot.conditions);
+
+    if let Some(service) = &api.deps.refusals {
+        render::https::add_refusals(&mut routes, &service.collect(&https.routes).await);
+    }
 
     if call.query.flag("check") {
         let hosts = https
@@ -42,6 +47,34 @@ pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
 
     response::ok(&routes)
+}
+
+/// Handles `PUT /peer/maintenance/{host}`.
+pub async fn begin_maintenance(api: &Api, host: &str, call: &ParsedRequest) -> ApiResult {
+    let body: MaintenanceRequest = request::json(&call.json_object()?)?;
+
+    let mut allow = Vec::new();
+    for text in &body.allow {
+        let invalid = |reason| ApiError::invalid_field("Allow", format!("{text:.60?}: {reason}"));
+        allow.push(parse_client_network(text).map_err(invalid)?);
+    }
+
+    let request = Request::BeginMaintenance {
+        host: parse_host(host)?,
+        message: body.message,
+        allow,
+    };
+    response::updated(api.agent.request(request).await?)
+}
+
+/// Handles `DELETE /peer/maintenance/{host}`.
+pub async fn end_maintenance(api: &Api, host: &str) -> ApiResult {
+    let request = Request::EndMaintenance(parse_host(host)?);
+    response::updated(api.agent.request(request).await?)
+}
+
+fn parse_host(text: &str) -> Result<HostName, ApiError> {
+    HostName::parse(text).map_err(|error| ApiError::invalid_field("Host", error))
 }
 
 /// Handles `GET /peer/tls/certificates`.

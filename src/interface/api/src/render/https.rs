@@ -16,6 +16,7 @@ use peer_model::https::host::HostName;
 use peer_model::spec::PlainHttp;
 use peer_model::spec::{RouteAction, TlsMode};
 use peer_model::time::WallTime;
+use peer_operations::refusals::Refusals;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One thing that is wrong with a route.
@@ -33,6 +34,17 @@ pub fn routes(
     certificates: &BTreeMap<HostName, HostCertificateView>,
 ) -> Vec<HttpRoute> {
     views.iter().map(|view| route(view, certificates)).collect()
+}
+
+/// Adds what the rules have refused.
+pub fn add_refusals(routes: &mut [HttpRoute], refusals: &Refusals) {
+    for route in routes {
+        let key = (
+            route.service.clone(),
+            format!("{}{}", route.host, route.path),
+        );
+        route.refused = refusals.get(&key).cloned().unwrap_or_default();
+    }
 }
 
 /// Marks the routes that redirect to HTTPS, if their service has a redirect loop. `routes` are the
@@ -78,6 +90,13 @@ fn route(view: &RouteView, certificates: &BTreeMap<HostName, HostCertificateView
         service: view.service_name.clone(),
         name: route.name.clone(),
         options: route.to_string(),
+        rules: route
+            .rules
+            .options()
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect(),
+        refused: BTreeMap::new(),
         target: route.proxy().map_or(0, |proxy| proxy.target),
         redirect: match &route.action {
             RouteAction::Redirect(to) => to.to_string(),
@@ -105,6 +124,14 @@ fn problems(view: &RouteView, status: Option<&CertificateStatus>) -> Vec<Problem
     if view.route.tls != TlsMode::Off {
         problems.extend(certificate_problem(status));
     }
+    problems.extend(view.maintenance.iter().map(|it| Problem {
+        state: RouteState::Maintenance,
+        text: format!("end it with `peer route maintenance off '{}'`", it.host),
+    }));
+    problems.extend(view.rule_fault.iter().map(|it| Problem {
+        state: RouteState::AuthUnavailable,
+        text: format!("{}: {}", it.cause, it.fix),
+    }));
     problems.extend(replica_problem(view));
     problems
 }
@@ -271,6 +298,8 @@ mod tests {
             previous_target: None,
             conflict: None,
             blocked_nodes: Vec::new().into(),
+            rule_fault: None,
+            maintenance: None,
         }
     }
 

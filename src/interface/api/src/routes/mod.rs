@@ -70,8 +70,9 @@ pub enum Reach {
     Filtered,
     /// Like [`Self::Filtered`], for the container of a task.
     Task,
-    /// Like [`Self::Filtered`], for a path with an image's name, which the handler validates.
-    Image,
+    /// Like [`Self::Filtered`], for a path with an image's name or a wildcard host, which the
+    /// handler validates.
+    Pattern,
     /// The third segment of the path is a stack, which must be one of the client's.
     Stack,
     /// The third segment is a volume, whose data the client must be allowed to change.

@@ -284,6 +284,10 @@ routes! {
     // HTTPS
     ("GET", ["peer", "routes"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| https::routes(api, call));
+    ("PUT", ["peer", "maintenance", host]): Deploy(Pattern), Command(updated), Cluster
+        => Parsed(|api, call| https::begin_maintenance(api, host, call));
+    ("DELETE", ["peer", "maintenance", host]): Deploy(Pattern), Command(updated), Cluster
+        => Parsed(|api, _| https::end_maintenance(api, host));
     ("GET", ["peer", "tls", "certificates"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| https::certificates(api));
     ("PUT", ["peer", "tls", "certificates", name]): Admin, Command(updated), Cluster
@@ -358,7 +362,7 @@ routes! {
         => Parsed(|api, call| images::push(api, call));
     ("POST", ["peer", "images", "layers"]): Deploy(Filtered), Read, Cluster
         => Parsed(|api, call| images::known_layers(api, call));
-    ("DELETE", ["peer", "images", name @ ..]): Deploy(Image), Command(updated), Cluster
+    ("DELETE", ["peer", "images", name @ ..]): Deploy(Pattern), Command(updated), Cluster
         => Parsed(|api, _| images::remove(api, &name.join("/")));
     ("POST", ["peer", "images", "upload"]): Deploy(Filtered), Steps, Cluster
         => Raw(|api, request| images::upload(api, request));
@@ -444,7 +448,7 @@ routes! {
         => Engine(|api, request| engine::forward(api, path, request));
     ("DELETE", path @ ["volumes", name]): Admin, Local, ThisNode, standby Forward
         => Engine(|api, request| engine::remove_volume(api, path, name, request));
-    ("GET", path @ ["distribution", _, .., "json"]): Deploy(Image), Read, Registry, standby Forward
+    ("GET", path @ ["distribution", _, .., "json"]): Deploy(Pattern), Read, Registry, standby Forward
         => Engine(|api, request| engine::look_up_image(api, path, request));
     ("GET", path @ ["distribution", ..]): Admin, Read, Registry, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));

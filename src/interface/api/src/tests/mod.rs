@@ -222,6 +222,7 @@ impl Server {
             containers,
             mesh_description: "userspace".to_owned(),
             bridges,
+            refusals: None,
         };
         let bound = socket::bind(&config.socket).await.unwrap();
         let api = Api::for_agent(&config, agent, deps, stop.clone());

@@ -200,9 +200,14 @@ impl Client {
         }
     }
 
+    /// Returns true if this client uses the TCP API.
+    pub(crate) fn has_certificate(&self) -> bool {
+        matches!(self.transport, Transport::Remote(_))
+    }
+
     /// Returns true unless this client has a certificate with a lesser role.
     pub(crate) async fn is_admin(&self) -> ApiResult<bool> {
-        if !matches!(self.transport, Transport::Remote(_)) {
+        if !self.has_certificate() {
             return Ok(true);
         }
 

@@ -5,6 +5,7 @@
 //!
 //! The certificates of API clients are in [`crate::trust::clients`].
 
+mod maintenance;
 mod renew;
 pub(crate) mod routes;
 mod settings;

@@ -2,6 +2,7 @@
 //!
 //! A *route* maps a host and a path to a service's port, or to a redirect. It is a service label.
 
+use super::maintenance::{self, MaintenanceCommand};
 use crate::client::{ApiResult, Client};
 use crate::console::Console;
 use crate::error::CliError;
@@ -22,7 +23,7 @@ Examples:
   peer route ls --format json
   peer route ls --format '{{.Route}} {{.State}} {{.NotAfter}}'";
 
-/// Show the HTTP routes of services (peer service create --route)
+/// Show the HTTP routes of services, or put a host into maintenance
 #[derive(Debug, Subcommand)]
 pub enum RouteCommand {
     /// List the routes, with the reason if one does not work
@@ -30,6 +31,9 @@ pub enum RouteCommand {
     /// The node also resolves each host, and reports a name that does not point to the cluster.
     #[command(visible_alias = "list", after_help = LS_EXAMPLES)]
     Ls(LsArgs),
+    /// Make every node respond to a host with 503, without changing a service
+    #[command(subcommand)]
+    Maintenance(MaintenanceCommand),
 }
 
 /// Arguments of `peer route ls`.
@@ -47,6 +51,7 @@ pub async fn run(
 ) -> Result<(), CliError> {
     match command {
         RouteCommand::Ls(args) => ls(&args.list, client, console).await,
+        RouteCommand::Maintenance(command) => maintenance::run(command, client, console).await,
     }
 }
 
@@ -63,11 +68,11 @@ pub fn address(route: &HttpRoute) -> String {
     format!("{}{}", route.host, route.path.trim_end_matches('/'))
 }
 
-const HEADER: [&str; 7] = [
-    "ROUTE", "SERVICE", "TARGET", "TLS", "REPLICAS", "STATE", "ERROR",
+const HEADER: [&str; 9] = [
+    "ROUTE", "SERVICE", "TARGET", "TLS", "REPLICAS", "RULES", "REFUSED", "STATE", "ERROR",
 ];
-const FIELDS: [&str; 7] = [
-    "Route", "Service", "Target", "TLS", "Replicas", "State", "Error",
+const FIELDS: [&str; 9] = [
+    "Route", "Service", "Target", "TLS", "Replicas", "Rules", "Refused", "State", "Error",
 ];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -83,12 +88,22 @@ fn row(route: &HttpRoute) -> Row {
         replicas = "-".to_owned();
     }
 
+    // `Options` has the values of the rules.
+    let mut rules = Vec::from_iter(route.rules.iter().filter_map(|it| it.split('=').next()));
+    rules.dedup();
+    let refused = route
+        .refused
+        .iter()
+        .map(|(rule, count)| format!("{rule}={count}"));
+
     let cells = vec![
         address(route),
         route.service.clone(),
         target,
         route.tls.clone(),
         replicas,
+        rules.join(","),
+        Vec::from_iter(refused).join(","),
         route.state.to_string(),
         problems(route),
     ];

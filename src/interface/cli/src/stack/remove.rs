@@ -61,13 +61,17 @@ pub async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result
     let mut removed = Vec::new();
     let mut errors = Vec::new();
     for stack in &stacks {
-        print_objects(stack, client, console).await?;
+        let objects = list_objects(stack, client).await?;
 
         let volumes = args.volumes.then_some("1");
         let path = with_optional_query(&stack_path(stack), &[("volumes", volumes)]);
         match client.delete(&path).await {
             Ok(response) => {
                 removed.push(stack);
+                let kept = list_objects(stack, client).await?;
+                for object in objects.iter().filter(|it| !kept.contains(it)) {
+                    console.line(&format!("Removing {object}"))?;
+                }
                 errors.extend(report_warnings(&response, stack, console));
             }
             Err(error) => {
@@ -95,12 +99,9 @@ pub async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result
     combine_errors(errors)
 }
 
-/// Prints a line for each object that the removal of a stack includes.
-async fn print_objects(
-    stack: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
+/// Returns the kind and the name of each object of a stack.
+async fn list_objects(stack: &str, client: &Client) -> Result<Vec<String>, CliError> {
+    let mut objects = Vec::new();
     for kind in [
         ResourceKind::Service,
         ResourceKind::Secret,
@@ -108,10 +109,10 @@ async fn print_objects(
         ResourceKind::Network,
     ] {
         for name in names_of(&kind, stack, client).await? {
-            console.line(&format!("Removing {kind} {name}"))?;
+            objects.push(format!("{kind} {name}"));
         }
     }
-    Ok(())
+    Ok(objects)
 }
 
 /// Prints the warnings of a removal. Returns an error for each object that remains in use.

@@ -24,9 +24,9 @@ const FILE_NAMES: [&str; 3] = ["ca.pem", "cert.pem", "key.pem"];
 
 const ISSUE_EXAMPLES: &str = "\
 Examples:
-  peer cert issue --client ci --role deploy --stack staging --stack 'pr-*' \\
+  peer cert issue --client ci --role deploy --stack shop-staging --stack 'shop-pr-*' \\
       --route-host '*.staging.example.com' --expires 90d --out -
-  peer cert issue --client bob --role debug --stack staging --expires 14d --out -
+  peer cert issue --client bob --role debug --stack shop-staging --expires 14d --out -
   peer cert issue --client ann --role admin --out ann-certs
   docker --tlsverify --tlscacert ann-certs/ca.pem --tlscert ann-certs/cert.pem \
 --tlskey ann-certs/key.pem -H tcp://10.0.0.1:2376 node ls
@@ -146,6 +146,10 @@ async fn revoke(name: &str, client: &Client, console: &mut Console) -> Result<()
     };
 
     console.print_warnings(&response.warnings);
+    console.note(&format!(
+        "A process that {name} has started in a task runs until it ends, or until `peer service update \
+         --force SERVICE`. List them with: peer audit --filter client={name}"
+    ));
     console.line(name)
 }
 
@@ -242,7 +246,7 @@ async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Resu
     let response = request_certificate(args, client).await?;
     console.print_warnings(&response.warnings);
     if let Some(scope) = &response.scope {
-        note_reach(&response.name, scope, client, console).await;
+        note_reach(scope, client, console).await;
     }
 
     let Some(dir) = dir else {
@@ -309,7 +313,7 @@ async fn request_certificate(
 
 /// Prints which of the existing stacks a limited certificate reaches, because a pattern can match
 /// more than its author meant.
-async fn note_reach(name: &str, scope: &CertScope, client: &Client, console: &mut Console) {
+async fn note_reach(scope: &CertScope, client: &Client, console: &mut Console) {
     let patterns = scope
         .limits
         .stacks
@@ -335,7 +339,9 @@ async fn note_reach(name: &str, scope: &CertScope, client: &Client, console: &mu
     } else {
         names.join(", ")
     };
-    console.note(&format!("Existing stacks that {name} may use: {reached}"));
+    console.note(&format!(
+        "Existing stacks that this certificate reaches: {reached}"
+    ));
 }
 
 /// Creates a file that only its owner can read. Fails if it exists.

@@ -16,6 +16,7 @@ const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 /// Adds the requests that this node has served for each route.
 pub fn traffic(scrape: &mut Scrape, routes: &[RouteStats]) {
     let mut requests = Vec::new();
+    let mut refusals = Vec::new();
     let mut latencies = Vec::new();
     for stats in routes {
         let route = labels(&[
@@ -27,6 +28,10 @@ pub fn traffic(scrape: &mut Scrape, routes: &[RouteStats]) {
         for (class, count) in STATUS_CLASSES.into_iter().zip(stats.responses) {
             let series = [route.clone(), labels(&[("status", class)])].concat();
             requests.push((series, count));
+        }
+        for (guard, count) in &stats.refused {
+            let series = [route.clone(), labels(&[("rule", guard.as_str())])].concat();
+            refusals.push((series, *count));
         }
         latencies.push(LatencySeries {
             labels: route,
@@ -40,6 +45,11 @@ pub fn traffic(scrape: &mut Scrape, routes: &[RouteStats]) {
         "Requests that this node has answered on routes, by `service`, `host`, `path` and \
          `status`: 1xx to 5xx",
         requests,
+    );
+    scrape.counters(
+        "route_refused_requests",
+        "Requests that a `rule` has refused on this node, by `service`, `host` and `path`",
+        refusals,
     );
     scrape.add(
         "route_request_seconds",
@@ -144,6 +154,7 @@ mod tests {
             responses: [0, 4, 0, 0, 1],
             latency,
             latency_sum: Duration::from_millis(60_500),
+            refused: Default::default(),
         };
 
         let mut scrape = Scrape::new();

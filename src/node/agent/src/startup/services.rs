@@ -33,6 +33,7 @@ use peer_operations::doctor::DoctorService;
 use peer_operations::images::{ImageResolver, ImageService};
 use peer_operations::logs::LogService;
 use peer_operations::networks::probe::ProbeService;
+use peer_operations::refusals::RefusalService;
 use peer_operations::volumes::{Coordinator, VolumeService};
 use peer_transport::Net;
 use std::io;
@@ -57,6 +58,7 @@ struct Components {
     bridges: Option<Bridges>,
     mesh: Arc<dyn DataPlane>,
     mesh_description: String,
+    refusals: RefusalService,
     node_stats: NodeStats,
     probes: ProbeService,
     doctor: DoctorService,
@@ -72,6 +74,7 @@ impl Components {
             node_stats: self.node_stats,
             probes: self.probes,
             doctor: self.doctor,
+            refusals: self.refusals,
             volumes: self.services.volumes,
             images: self.services.images,
             api,
@@ -142,7 +145,13 @@ impl Startup {
             parts.router.clone(),
         );
         let doctor = self.doctor_service(net, mesh.clone());
+        let refusals = RefusalService {
+            agent: handle.clone(),
+            net: net.clone(),
+            mesh: mesh.clone(),
+        };
         let components = Components {
+            refusals,
             services,
             bridges,
             mesh,
@@ -378,6 +387,7 @@ impl Startup {
             logs: Arc::new(services.logs.clone()),
             mesh: components.mesh.clone(),
             node_stats: components.node_stats.clone(),
+            refusals: components.refusals.clone(),
             routers: Arc::new(components.probes.clone()),
             images: Arc::new(ImageResolver::new(
                 self.config.api_config().engine,
@@ -411,6 +421,7 @@ impl Startup {
             mesh: components.mesh.clone(),
             routers: Arc::new(components.probes.clone()),
             doctor: Arc::new(components.doctor.clone()),
+            refusals: Some(components.refusals.clone()),
             volumes,
             backups,
             images: Some(services.images.clone()),

@@ -9,6 +9,10 @@ string_enum! {
     pub enum RouteState {
         /// Every node serves the route.
         Ready = "ready",
+        /// The host is in maintenance.
+        Maintenance = "maintenance",
+        /// The service of `forward-auth` has no ready task.
+        AuthUnavailable = "auth-unavailable",
         /// No task accepts connections on the target port.
         NoReplicas = "no-replicas",
         /// Another service has the host and the path, or publishes the HTTP or the HTTPS port.
@@ -38,6 +42,11 @@ pub struct HttpRoute {
     pub name: String,
     /// The options, in the syntax of that label.
     pub options: String,
+    /// Those of the options that are rules, such as `allow=10.0.0.0/8`.
+    pub rules: Vec<String>,
+    /// The number of requests that each rule has refused on the nodes that have responded, since their
+    /// agents started.
+    pub refused: std::collections::BTreeMap<String, u64>,
     /// The container's port, or 0 for a redirect.
     pub target: u16,
     /// The host to which the route redirects, or empty.
@@ -59,4 +68,14 @@ pub struct HttpRoute {
     /// What is wrong with the host's DNS records. It is empty without `?check=true`.
     #[serde(rename = "DNS")]
     pub dns: String,
+}
+
+/// The body of `PUT /peer/maintenance/{host}`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MaintenanceRequest {
+    /// The plain text for the clients, or empty for the default.
+    pub message: String,
+    /// The addresses and networks of the clients that still reach the routes.
+    pub allow: Vec<String>,
 }

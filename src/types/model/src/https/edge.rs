@@ -119,6 +119,18 @@ impl EdgeSettingsChange {
     }
 }
 
+/// Parses the address or the network of some clients. The error is the reason.
+pub fn parse_client_network(text: &str) -> Result<IpNet, &'static str> {
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Ok(address.to_canonical().into());
+    }
+
+    match text.parse::<IpNet>() {
+        Ok(network) => Ok(network.trunc()),
+        Err(_) => Err("expected an IP address, or a network such as 203.0.113.0/24"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

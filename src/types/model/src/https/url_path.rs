@@ -81,6 +81,44 @@ pub fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     (rest.is_empty() || rest.starts_with('/')).then_some(rest)
 }
 
+/// Returns true if `text` is a path with an optional query, which can be sent as it is.
+pub fn is_request_target(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"#<>\\`".contains(&byte);
+    text.starts_with('/') && text.bytes().all(is_allowed)
+}
+
+/// Returns a path as the most lenient server would read it, or `None` if that server would find a
+/// parent segment in it.
+///
+/// Such a server decodes twice, ignores the case and `;` parameters, takes a backslash for a slash,
+/// and ignores spaces and dots at the end of a segment. Two paths with the same result may lead to
+/// the same place. Every segment of the result ends with a slash.
+pub fn lenient_path(path: &str) -> Option<Vec<u8>> {
+    let decoded = decode_all(&decode_all(path.as_bytes()));
+    let mut lenient = vec![b'/'];
+
+    for segment in decoded.split(|byte| b"/\\".contains(byte)) {
+        let name = segment
+            .split(|byte| b";?#\0".contains(byte))
+            .next()?
+            .trim_ascii();
+        if name == b".." {
+            return None;
+        }
+
+        if let Some(last) = name.iter().rposition(|byte| !b". ".contains(byte)) {
+            lenient.extend(name[..=last].iter().map(u8::to_ascii_lowercase));
+            lenient.push(b'/');
+        }
+    }
+    Some(lenient)
+}
+
+/// Decodes every valid escape.
+fn decode_all(text: &[u8]) -> Vec<u8> {
+    percent_encoding::percent_decode(text).collect()
+}
+
 /// An ASCII string that borrows from the input for as long as it is a prefix of the input.
 struct Output<'a> {
     input: &'a str,

@@ -88,6 +88,8 @@ pub enum Key {
     IngressNetwork,
     /// The settings of the listeners that serve the routes. Written by operators.
     EdgeSettings,
+    /// The maintenance of a host. Written by operators.
+    Maintenance(HostName),
     /// An immutable list of removed nodes, which outlives their other records. Written by the
     /// leader.
     RemovedNodes(WriteId),

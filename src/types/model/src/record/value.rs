@@ -159,6 +159,8 @@ pub enum Value {
     ReleasePart(Part),
     /// Value of [`Key::Deletion`].
     Deletion(Box<Deletion>),
+    /// Value of [`Key::Maintenance`].
+    Maintenance(Box<crate::https::maintenance::Maintenance>),
     /// Value of [`Key::Leftover`].
     Leftover(Box<Leftover>),
     /// A value that this build cannot read. It can appear under any key.
@@ -206,6 +208,7 @@ impl Key {
             (Key::AcmeAccount(url), Value::AcmeAccount(account)) => account.directory == *url,
             (Key::Certificate(id), Value::Certificate(certificate)) => certificate.id == *id,
             (Key::CertificateOrder(host), Value::CertificateOrder(order)) => order.host == *host,
+            (Key::Maintenance(host), Value::Maintenance(record)) => record.host == *host,
             (Key::PushedImage(name), Value::PushedImage(image)) => image.name == *name,
             (Key::CanaryCommand(id), Value::CanaryCommand(command)) => command.service == *id,
             (Key::CanaryReport(service, id), Value::CanaryReport(report)) => {

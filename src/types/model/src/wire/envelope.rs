@@ -26,8 +26,8 @@ use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
 use features::{
-    API_PORT, FeatureRule, RELEASES, binding_feature, client_feature, revision_feature,
-    service_feature,
+    API_PORT, FeatureRule, MAINTENANCE, RELEASES, binding_feature, client_feature,
+    revision_feature, service_feature,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -210,6 +210,7 @@ record_kinds! {
     46 => Audit(id), version 1, Feature::BASE;
     47 => MinProtocol(version), version 1, Feature::BASE;
     48 => EdgeSettings, version 1, Feature::BASE;
+    49 => Maintenance(host), version 1, MAINTENANCE;
     50 => AcmeSettings, version 1, Feature::BASE;
     51 => AcmeState, version 1, Feature::BASE;
     52 => KeyGenerations, version 1, Feature::BASE;

@@ -224,7 +224,7 @@ pub enum Message {
         /// The tasks whose encrypted values the sender cannot read.
         tasks: Vec<TaskId>,
     },
-    /// Response to `DataKeyRequest` or `CertificateKeyRequest`.
+    /// Response to `DataKeyRequest`, `CertificateKeyRequest` or `RouteKeyRequest`.
     DataKeys {
         /// The keys of the tasks' secrets, configs, environments and registry credentials, or those
         /// of the certificates.
@@ -254,6 +254,13 @@ pub enum Message {
 
     /// All standbys of the sender. It is sent to every full node, every few seconds.
     StandbyReports(Vec<crate::volumes::standby::StandbyReport>),
+
+    /// Requests the data keys of the secrets and configs that the rules of routes need. A full node
+    /// responds with `DataKeys` for those of the routes that the sender serves itself.
+    RouteKeyRequest {
+        /// The objects whose content the sender cannot open.
+        objects: Vec<(crate::secrets::ObjectKind, crate::ids::ObjectId)>,
+    },
 }
 
 /// The traffic of one canary release that the sender has carried. The counts are cumulative.
@@ -316,7 +323,7 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
         Some(0..=2 | 13 | 14 | 25 | 27) => "membership",
-        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26 | 28) => "records",
+        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26 | 28 | 29) => "records",
         Some(4 | 5 | 24) => "routing",
         Some(6 | 17 | 18 | 20 | 21) => "lease",
         Some(19) => "commands",
@@ -357,6 +364,12 @@ mod tests {
             (Message::Gossip(Vec::new()), "membership"),
             (Message::Leaving, "membership"),
             (Message::DiskFailing, "membership"),
+            (
+                Message::RouteKeyRequest {
+                    objects: Vec::new(),
+                },
+                "records",
+            ),
             (Message::StandbyReports(Vec::new()), "records"),
             (
                 Message::MemberLeaving {

@@ -17,7 +17,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this build supports.
-    pub const CURRENT: Self = Self { min: 1, max: 5 };
+    pub const CURRENT: Self = Self { min: 1, max: 6 };
 
     /// Checks that this range reaches the cluster's minimum protocol version.
     pub fn check_minimum(self, required: u16) -> Result<(), OutdatedAgent> {

@@ -2,4 +2,6 @@
 
 pub(crate) mod acme_reports;
 pub(crate) mod certificates;
+pub(crate) mod maintenance;
 pub(crate) mod routes;
+pub(crate) mod rules;

@@ -16,7 +16,34 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 
     for service in query.cluster.store.services() {
         conditions.extend(lost_route(query, service));
+        conditions.extend(failing_rule(query, service));
     }
+
+    for maintenance in query.cluster.store.maintenances() {
+        let host = &maintenance.host;
+        conditions.push(Condition::warning(
+            ConditionKind::Maintenance,
+            Subject::host(host.as_str()),
+            format!("it responds with 503 since {}", maintenance.since.rfc3339()),
+            format!("end the maintenance with `peer route maintenance off '{host}'`"),
+        ));
+    }
+}
+
+fn failing_rule(query: &Query<'_>, service: &Service) -> Option<Condition> {
+    let mut routes = query.cluster.specs.routes(service).iter();
+    let (route, fault) = routes.find_map(|route| Some((route, query.rule_fault(route)?)))?;
+
+    Some(Condition::error(
+        ConditionKind::RouteAuthUnavailable,
+        Subject::service(&service.name),
+        format!(
+            "its route for {} fails, because {}",
+            route.address(),
+            fault.cause
+        ),
+        fault.fix,
+    ))
 }
 
 fn published_edge_port(query: &Query<'_>) -> Option<Condition> {

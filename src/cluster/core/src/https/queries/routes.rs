@@ -7,13 +7,14 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::ports::published::tcp_publishers;
 use crate::query::Query;
-use crate::query::view::{BlockedNode, LocalRouteTarget, RouteConflict, RouteView};
+use crate::query::view::{BlockedNode, LocalRouteTarget, RouteConflict, RouteView, RuleFault};
 use peer_model::https::edge::EdgeSettings;
 use peer_model::https::host::HostName;
+use peer_model::ids::ServiceId;
 use peer_model::nodes::Liveness;
 use peer_model::problem::{ConditionKind, MAX_PROBLEMS, printable};
 use peer_model::services::Service;
-use peer_model::spec::{Route, TlsMode};
+use peer_model::spec::{AuthService, Route, TlsMode};
 use peer_routing::{BackendAddress, Backends, RouteTarget};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -61,6 +62,7 @@ impl Query<'_> {
         let ClusterState { store, specs, .. } = self.cluster;
         let blocked_nodes: Arc<[BlockedNode]> = self.blocked_edge_nodes().into();
         let port_conflict = self.edge_port_conflict();
+        let maintenance = BTreeMap::from_iter(store.maintenances().map(|it| (&it.host, it)));
 
         // Many routes can have one destination.
         let mut counted = BTreeMap::new();
@@ -82,6 +84,8 @@ impl Query<'_> {
                 ready_backends: tasks.ready,
                 closed_tasks: tasks.closed,
                 previous_target: tasks.previous_target(),
+                rule_fault: self.rule_fault(route),
+                maintenance: maintenance.get(&route.host).copied().cloned(),
                 conflict: address_conflict.or_else(|| port_conflict.clone()),
                 blocked_nodes: blocked_nodes.clone(),
             });
@@ -89,6 +93,29 @@ impl Query<'_> {
 
         views.sort_by_cached_key(|view| view.route.address());
         views
+    }
+
+    /// Returns why the `forward-auth` of a route refuses every request, if it does.
+    pub(crate) fn rule_fault(&self, route: &Route) -> Option<RuleFault> {
+        let auth = route.rules.forward_auth.as_ref()?;
+        let AuthService { service, port, .. } = auth;
+        let id = ServiceId::from_name(self.cluster.id, service);
+
+        if self.cluster.store.service(id).is_none() {
+            return Some(RuleFault {
+                cause: format!("the service {service} of its forward-auth does not exist"),
+                fix: "deploy that service, or write its name as `peer service ls` shows it"
+                    .to_owned(),
+            });
+        }
+        if self.target_tasks(RouteTarget::for_auth(id, *port)).ready > 0 {
+            return None;
+        }
+
+        Some(RuleFault {
+            cause: format!("no task of its forward-auth accepts connections on port {port}"),
+            fix: format!("see `peer service ps {service}`, or correct the port"),
+        })
     }
 
     /// Returns one ready task on this node for each destination of the routes that are in effect.

@@ -64,6 +64,7 @@ impl Planner {
             | Key::KeyGrant(..)
             | Key::RebalancePolicy
             | Key::EdgeSettings
+            | Key::Maintenance(_)
             | Key::ApiClient(_)
             | Key::ApiCa
             | Key::ApiPort

@@ -23,7 +23,6 @@ use peer_model::spec::{PublishMode, ServiceSpec};
 use peer_model::tasks::{Task, TaskStatus};
 use peer_model::time::Now;
 use peer_store::Store;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The part of an assignment that describes the container, as far as it is available.
@@ -57,10 +56,12 @@ impl LocalTasks {
         };
         let current_spec = service.and_then(|service| specs.get(service.current));
         let latest_spec = current_spec.or(spec);
-        let route_targets = match latest_spec {
-            Some(spec) => spec.route_targets(),
-            None => BTreeSet::new(),
-        };
+        let mut route_targets = specs.auth_ports(task.service);
+        route_targets.extend(
+            latest_spec
+                .into_iter()
+                .flat_map(|spec| spec.route_targets()),
+        );
 
         // The task receives traffic through the routing mesh only while its service exists.
         let has_ingress_port = ports.iter().any(|port| port.mode == PublishMode::Ingress);

@@ -6,7 +6,9 @@
 //! can confirm that it has applied the change.
 
 use super::ServiceValidator;
+use crate::cluster::StoreExt;
 use crate::https::commands::routes::RouteCheck;
+use crate::https::commands::rules::changes_guards;
 use crate::io::{RequestError, Warning};
 use crate::ports::commands::{assign_ports, check_cluster_ports};
 use crate::ports::private::{absent_nodes_warning, opening_warning};
@@ -14,7 +16,7 @@ use crate::ports::published::{dynamic_ports, reserved_ports};
 use crate::ports::restrictions::Exposure;
 use peer_model::ids::ServiceId;
 use peer_model::services::{Restriction, Service};
-use peer_model::spec::{PublishedPort, ServiceSpec};
+use peer_model::spec::{Protocol, PublishedPort, ServiceSpec};
 use peer_model::time::Now;
 use std::collections::BTreeSet;
 
@@ -91,7 +93,11 @@ impl ServiceValidator<'_> {
         let mut warnings = Vec::from_iter(opening_warning(service, old, new, ports, self.specs));
 
         let before = self.specs.exposure(service, old);
-        let restricted = before.restricted_ports(&Exposure::new(new, ports));
+        let mut restricted = before.restricted_ports(&Exposure::new(new, ports));
+        if changes_guards(self.specs.routes(service), &new.routes) {
+            let edge_ports = self.store.edge_settings().ports();
+            restricted.extend(edge_ports.map(|number| (Protocol::Tcp, number)));
+        }
         warnings.extend(absent_nodes_warning(&restricted, self.members, self.store));
 
         let next = Restriction::after(service.restriction.as_ref(), restricted, now.wall);

@@ -2,6 +2,7 @@
 
 use super::ServiceValidator;
 use crate::cluster::references::Resolver;
+use crate::https::commands::rules::check_files;
 use crate::io::RequestError;
 use peer_model::ids::PublicId;
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
@@ -33,6 +34,7 @@ impl ServiceValidator<'_> {
             }
         }
         self.check_total_size(&container.files)?;
+        check_files(spec, Resolver::new(self.cluster, self.store), self.keyring)?;
 
         for network in &container.networks {
             if !self.network_exists(network, old) {

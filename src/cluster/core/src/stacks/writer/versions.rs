@@ -11,6 +11,7 @@ use crate::stacks::draft::Draft;
 use peer_api_types::{DependencyCondition, ServiceSpec, VERSION_OF_LABEL};
 use peer_model::ids::{ObjectId, PublicId};
 use peer_model::secrets::{Object, ObjectKind};
+use peer_model::spec::Route;
 use peer_model::stacks::{ROTATED_LABEL, Release};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,6 +156,12 @@ impl Lookups {
             *name = Some(version.name.clone());
         }
 
+        for (key, value) in spec.labels.iter_mut().flatten() {
+            if let Ok(Some(route)) = Route::from_label(key, value) {
+                self.select_route_files(route, value);
+            }
+        }
+
         // The validation of the service reports an unknown network.
         for network in spec.task_mut().networks.iter_mut().flatten() {
             let name = network.target.as_deref().unwrap_or_default();
@@ -164,6 +171,20 @@ impl Lookups {
             }
         }
         Ok(())
+    }
+
+    /// Makes the `label` of `route` name the versions that the release has selected.
+    fn select_route_files(&self, route: Route, label: &mut String) {
+        let mut pinned = route.clone();
+        for (kind, name) in pinned.rules.file_names_mut() {
+            if let Some(version) = self.selected.get(&(kind, name.clone())) {
+                name.clone_from(version);
+            }
+        }
+
+        if pinned != route {
+            *label = pinned.to_string();
+        }
     }
 
     /// Returns the version for a reference. One in a manifest has the name without a suffix, and one

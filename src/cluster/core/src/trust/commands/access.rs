@@ -8,6 +8,7 @@ use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
+use crate::io::{Warning, WarningCode};
 use crate::trust::autolock;
 use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};
@@ -40,6 +41,15 @@ fn add_credential(
         return Err(RequestError::TooManyCertificates { client: name });
     }
 
+    let mut warnings = Vec::new();
+    if valid.iter().any(|other| other.grant != credential.grant) {
+        let message = format!(
+            "the earlier certificates of {name} keep their other rights: to end them, run `peer cert \
+             revoke {name}` and issue this one again"
+        );
+        warnings.push(Warning::new(WarningCode::General, message));
+    }
+
     let mut client = ApiClient {
         name,
         certificates: Vec::new(),
@@ -53,7 +63,7 @@ fn add_credential(
             None => client.restricted.push(credential),
         }
     }
-    Ok(write(client))
+    Ok(write(client).warn(warnings))
 }
 
 /// Defines a change of the port on which every node serves the TCP API.

@@ -2,7 +2,6 @@
 
 use super::RouteDestination;
 use crate::http::{Exchange, FORWARDED_PREFIX, FORWARDED_PROTO, Service};
-use crate::https::request::EdgeRequest;
 use hyper::header::HeaderValue;
 
 /// Sets `X-Forwarded-Proto` and `X-Forwarded-Prefix`. It must follow the removal of hop-by-hop
@@ -23,7 +22,7 @@ impl<'a, S: Service<RouteDestination<'a>>> Service<RouteDestination<'a>> for Des
         let scheme = if request.is_secure { "https" } else { "http" };
         headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
 
-        if let Some(prefix) = stripped_prefix(request)
+        if let Some(prefix) = request.stripped_prefix()
             && let Ok(prefix) = HeaderValue::from_str(prefix)
         {
             headers.insert(FORWARDED_PREFIX, prefix);
@@ -31,11 +30,4 @@ impl<'a, S: Service<RouteDestination<'a>>> Service<RouteDestination<'a>> for Des
 
         self.0.call(destination, exchange).await
     }
-}
-
-/// Returns the start of the client's path that the replica does not receive.
-fn stripped_prefix(request: &EdgeRequest) -> Option<&str> {
-    let route = &request.served()?.route;
-    let is_stripped = route.proxy()?.strip_path && route.path != "/";
-    is_stripped.then_some(route.path.as_str())
 }

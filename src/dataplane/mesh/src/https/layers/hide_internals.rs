@@ -1,8 +1,7 @@
 //! The layer that keeps the cluster's state out of the responses to public clients.
 
-use crate::http::{Exchange, ProxyError, ProxyResult, Service};
+use crate::http::{Exchange, ProxyResult, Service};
 use crate::https::request::EdgeRequest;
-use hyper::StatusCode;
 
 /// Records the cause of an error for the access log. If it describes the cluster, and not the
 /// request, the client receives only the status.
@@ -17,17 +16,10 @@ impl<S: Service<EdgeRequest, Output = ProxyResult>> Service<EdgeRequest> for Hid
         if let Err(error) = &mut result {
             request.record_error(&error.reason);
 
-            if describes_cluster(error) {
+            if error.describes_cluster() {
                 error.reason = error.status.to_string().into();
             }
         }
         result
     }
-}
-
-fn describes_cluster(error: &ProxyError) -> bool {
-    matches!(
-        error.status,
-        StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT
-    )
 }

@@ -99,6 +99,13 @@ impl<'a, B: Body> Lookup<'a, B> {
         if route.tls == TlsMode::Off && self.has_tls() {
             return Err(Refusal::NoRoute);
         }
+        if path == HEALTH_PATH && routes.may_refuse(self.host, active) {
+            return Ok(Action::ReportHealthy);
+        }
+        if let Some(guarded) = routes.resembling_guarded(self.host, &path, active) {
+            self.route = Some(guarded);
+            return Err(Refusal::ResemblesGuarded);
+        }
         self.route = Some(active);
 
         let needs_tls = route.http == PlainHttp::Redirect && !self.is_secure();

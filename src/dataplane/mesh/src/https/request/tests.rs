@@ -39,6 +39,7 @@ pub fn table_of(routes: &[&str]) -> RouteTable {
         .collect();
     let service = ServicePorts {
         name: "web",
+        auth_services: [("sso", ServiceId::from_u128(2))].into(),
         routes: &routes,
         ..ServicePorts::default()
     };

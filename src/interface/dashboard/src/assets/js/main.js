@@ -82,7 +82,7 @@ function describeViewer() {
   // The node's own token has no person behind it.
   if (!viewer.role || viewer.name === "dashboard") return false;
   const stacks = viewer.stacks.length ? `: ${viewer.stacks.join(", ")}` : "";
-  return ` · ${viewer.name} (${viewer.role}${stacks})`;
+  return h("div", `${viewer.name} (${viewer.role}${stacks})`);
 }
 
 function placeholderView() {

@@ -46,6 +46,11 @@ impl PushedImage {
         format!("{}@{}", self.name, self.current.id)
     }
 
+    /// Returns true if one of the versions has this id.
+    pub fn has_id(&self, id: &str) -> bool {
+        self.current.id == id || self.previous.iter().any(|version| version.id == id)
+    }
+
     /// Returns the version that `image` refers to. A digest takes precedence over the tag.
     pub fn version_of(&self, image: ImageRef<'_>) -> Option<&ImageVersion> {
         let own = ImageRef::parse(&self.name);

@@ -1,6 +1,8 @@
 //! The reasons why a route is invalid.
 
-use super::{COMMON_OPTIONS, MAX_NAME_BYTES, MAX_TEXT_BYTES, PROXY_OPTIONS, ROUTE_LABEL_PREFIX};
+use super::{
+    COMMON_OPTIONS, MAX_NAME_BYTES, MAX_TEXT_BYTES, PROXY_OPTIONS, ROUTE_LABEL_PREFIX, RULE_OPTIONS,
+};
 use crate::spec::PortOptionsError;
 use crate::spec::json_cursor::quoted;
 
@@ -17,9 +19,24 @@ pub enum RouteError {
     #[error(
         "unknown option {0:?}: expected one of {known}; for other features, route to a proxy such \
          as nginx",
-        known = known_options()
+        known = Vec::from_iter(known_options()).join(", ")
     )]
     UnknownOption(String),
+    /// The text after a header is no option.
+    #[error("{0}; if it belongs to the header before it, write header=\"NAME: VALUE, VALUE\"")]
+    AfterHeader(Box<Self>),
+    /// A word follows the option `allow`.
+    #[error("allow takes one address or network: write allow=A,allow=B")]
+    ListInAllow,
+    /// A quoted value does not end before the next option.
+    #[error("a double quote is not closed at the end of its option: write \"\" for one in a value")]
+    UnclosedQuote,
+    /// This option occurs more often than this limit.
+    #[error("{0} occurs more than the {1} times allowed")]
+    TooMany(&'static str, usize),
+    /// The value of this option is no name.
+    #[error("{0} takes the name of a secret or config, not its content or the path of its file")]
+    ExpectedName(&'static str),
     /// An option has an invalid value.
     #[error("invalid {key} {value}: {reason}")]
     InvalidValue {
@@ -50,8 +67,11 @@ pub enum RouteError {
     InvalidName,
 }
 
-fn known_options() -> String {
-    [COMMON_OPTIONS.join(", "), PROXY_OPTIONS.join(", ")].join(", ")
+pub(super) fn known_options() -> impl Iterator<Item = &'static str> {
+    COMMON_OPTIONS
+        .into_iter()
+        .chain(PROXY_OPTIONS)
+        .chain(RULE_OPTIONS)
 }
 
 pub(super) fn invalid(key: &'static str, value: &str, reason: impl ToString) -> RouteError {

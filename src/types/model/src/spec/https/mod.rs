@@ -8,9 +8,11 @@
 
 mod error;
 mod options;
+mod rules;
 mod service;
 
 pub use error::RouteError;
+pub use rules::{AuthService, RULES_SINCE, RateLimit, ResponseHeader, RouteFile, RouteRules};
 pub(super) use service::parse_routes;
 
 use super::{AppProtocol, PortOptions};
@@ -27,8 +29,10 @@ use std::time::Duration;
 /// One route, as a list of route options. The rest of the key is a name that only distinguishes the
 /// routes of one service.
 pub const ROUTE_LABEL_PREFIX: &str = "peer.route.";
-/// Maximum length of a label's value. Every route can be written in fewer bytes.
-const MAX_TEXT_BYTES: usize = 1_024;
+/// Maximum length of a label's value.
+const MAX_TEXT_BYTES: usize = 16 * 1_024;
+/// The longest value that agents without rules read.
+const MAX_TEXT_BYTES_WITHOUT_RULES: usize = 1_024;
 /// Maximum length of a route's name. It fits every name that is derived from a host and a path.
 const MAX_NAME_BYTES: usize = MAX_HOST_BYTES + MAX_ROUTE_PATH_BYTES;
 /// Highest value of `max-body`.
@@ -74,6 +78,26 @@ const PROXY_OPTIONS: [&str; 7] = [
     "preview",
 ];
 
+/// The options of [`RouteRules`]. They need a target too.
+const RULE_OPTIONS: [&str; 7] = [
+    // An address or a network. Other clients get 403. It can be repeated.
+    "allow",
+    // The requests of each client in a second, a minute or an hour, such as `5/m`. Further ones get
+    // 429.
+    "rate-limit",
+    // A secret in the format of `htpasswd`. Requests without one of its passwords get 401.
+    "basic-auth",
+    // `SERVICE:PORT/PATH` of a service that must approve each request.
+    "forward-auth",
+    // A config with the HTML for the proxy's own 502, 503 and 504.
+    "error-page",
+    // With `true`, text is compressed with zstd or gzip. Default: `false`.
+    "compress",
+    // `NAME: VALUE` sets a header of every response. It can be repeated. Put a value with a comma in
+    // double quotes: `header="Cache-Control: no-cache, private"`.
+    "header",
+];
+
 /// The handling of the requests for one host and path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
@@ -91,6 +115,8 @@ pub struct Route {
     pub http: PlainHttp,
     /// The `max-age` of the `Strict-Transport-Security` header, in whole seconds.
     pub hsts: Option<Duration>,
+    /// The rules. A redirect has none.
+    pub rules: RouteRules,
 }
 
 /// The response of a route to a request.
@@ -172,6 +198,7 @@ impl Route {
             tls,
             http: options.plain_http(tls)?,
             hsts: options.hsts(tls)?,
+            rules: RouteRules::parse(&options)?,
         })
     }
 
@@ -190,6 +217,20 @@ impl Route {
             name: name.to_owned(),
             ..Self::parse(value)?
         }))
+    }
+
+    /// Returns true if agents before [`RULES_SINCE`] cannot read a service label.
+    pub fn needs_rules(key: &str, value: &str) -> bool {
+        if !key.starts_with(ROUTE_LABEL_PREFIX) {
+            return false;
+        }
+        if value.len() > MAX_TEXT_BYTES_WITHOUT_RULES || value.contains('"') {
+            return true;
+        }
+
+        let has_rule =
+            |options: Options<'_>| RULE_OPTIONS.iter().any(|it| options.get(it).is_some());
+        Options::parse(value).is_ok_and(has_rule)
     }
 
     /// Returns the key of the route's label. Its value is the route's [`Display`](fmt::Display).
@@ -243,6 +284,14 @@ impl fmt::Display for Route {
         if let Some(age) = self.hsts {
             let nanos = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
             write!(f, ",hsts={}", format_duration(nanos))?;
+        }
+
+        for (key, value) in self.rules.options() {
+            if value.contains(',') {
+                write!(f, ",{key}=\"{}\"", value.replace('"', "\"\""))?;
+            } else {
+                write!(f, ",{key}={value}")?;
+            }
         }
         Ok(())
     }

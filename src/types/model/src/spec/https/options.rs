@@ -3,20 +3,22 @@
 //! A *route* sends the HTTP requests for a host and a path to a container's port, or redirects
 //! them. `PROXY_OPTIONS` apply only to the first kind, and `COMMON_OPTIONS` to both.
 
-use super::error::invalid;
+use super::error::{invalid, known_options};
 use super::{
-    COMMON_OPTIONS, MAX_BODY_LIMIT, MAX_TEXT_BYTES, PROXY_OPTIONS, PlainHttp, ProxyRoute,
-    RouteError, TlsMode,
+    MAX_BODY_LIMIT, MAX_TEXT_BYTES, PROXY_OPTIONS, PlainHttp, ProxyRoute, RULE_OPTIONS, RouteError,
+    TlsMode,
 };
 use crate::https::host::HostName;
-use crate::spec::ports::options::split_pairs;
-use crate::spec::{AppProtocol, PortOptions};
+use crate::spec::{AppProtocol, PortOptions, PortOptionsError};
 use crate::units::{Bytes, Nanos};
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::time::Duration;
 
-/// The values of a route's options by key. Every key is known.
-pub(super) struct Options<'a>(BTreeMap<&'a str, &'a str>);
+/// The options that may occur several times.
+const REPEATABLE_OPTIONS: [&str; 2] = ["allow", "header"];
+
+/// The keys and values of a route's options, in their order. Every key is known.
+pub(super) struct Options<'a>(Vec<(&'a str, Cow<'a, str>)>);
 
 impl<'a> Options<'a> {
     pub(super) fn parse(text: &'a str) -> Result<Self, RouteError> {
@@ -24,25 +26,65 @@ impl<'a> Options<'a> {
             return Err(RouteError::TooLong(text.len()));
         }
 
-        let pairs = split_pairs(text)?;
-        for &(key, _) in &pairs {
-            if !COMMON_OPTIONS.contains(&key) && !PROXY_OPTIONS.contains(&key) {
-                return Err(RouteError::UnknownOption(key.to_owned()));
+        let mut options = Self(Vec::new());
+        let mut rest = text;
+        loop {
+            rest = rest.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
+            if rest.is_empty() {
+                return Ok(options);
             }
+
+            let (key, value) = take_pair(&mut rest).map_err(|error| options.explain(error))?;
+            if !known_options().any(|known| known == key) {
+                return Err(options.explain(RouteError::UnknownOption(key.to_owned())));
+            }
+            if !REPEATABLE_OPTIONS.contains(&key) && options.get(key).is_some() {
+                return Err(PortOptionsError::DuplicateOption(key.to_owned()).into());
+            }
+            options.0.push((key, value));
         }
-        Ok(Self(pairs.into_iter().collect()))
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<&'a str> {
-        self.0.get(key).copied()
+    /// Returns the error for a text that is no option, and that follows the options so far. It may
+    /// be the rest of the last one.
+    fn explain(&self, error: RouteError) -> RouteError {
+        let is_word = matches!(
+            error,
+            RouteError::Options(PortOptionsError::MissingValue(_))
+        );
+
+        match (self.0.last(), error) {
+            (_, RouteError::UnclosedQuote) => RouteError::UnclosedQuote,
+            (Some(("header", _)), error) => RouteError::AfterHeader(Box::new(error)),
+            (Some(("allow", _)), _) if is_word => RouteError::ListInAllow,
+            (_, error) => error,
+        }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&str> {
+        let found = self.0.iter().find(|(other, _)| *other == key);
+        found.map(|(_, value)| value.as_ref())
+    }
+
+    /// Iterates over the values of a repeatable option.
+    pub(super) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        let pairs = self.0.iter().filter(move |(other, _)| *other == key);
+        pairs.map(|(_, value)| value.as_ref())
+    }
+
+    /// Parses an option that is `true` or `false`, and false by default.
+    pub(super) fn flag(&self, key: &'static str) -> Result<bool, RouteError> {
+        match self.get(key) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(invalid(key, other, "expected true or false")),
+        }
     }
 
     /// Parses the host `to`, to which a route for the host `from` redirects.
     pub(super) fn redirect(&self, to: &str, from: &HostName) -> Result<HostName, RouteError> {
-        if let Some(key) = PROXY_OPTIONS
-            .into_iter()
-            .find(|key| self.get(key).is_some())
-        {
+        let mut keys = PROXY_OPTIONS.into_iter().chain(RULE_OPTIONS);
+        if let Some(key) = keys.find(|key| self.get(key).is_some()) {
             return Err(RouteError::ConflictsWithRedirect(key));
         }
 
@@ -63,16 +105,10 @@ impl<'a> Options<'a> {
             return Err(invalid("target", text, "expected a port from 1 to 65535"));
         };
 
-        let strip_path = match self.get("strip-path") {
-            None | Some("false") => false,
-            Some("true") => true,
-            Some(other) => return Err(invalid("strip-path", other, "expected true or false")),
-        };
-
         Ok(ProxyRoute {
             target,
             options: self.port_options()?,
-            strip_path,
+            strip_path: self.flag("strip-path")?,
             max_body: self.max_body()?,
         })
     }
@@ -150,4 +186,39 @@ impl<'a> Options<'a> {
             }
         }
     }
+}
+
+/// Removes one `key=value` from the start of `rest`. Double quotes around the value, or around the
+/// pair as in Docker's flags, let the value contain commas. A doubled quote in them stands for one.
+fn take_pair<'a>(rest: &mut &'a str) -> Result<(&'a str, Cow<'a, str>), RouteError> {
+    let (field, _) = rest.split_once(',').unwrap_or((rest, ""));
+    let Some((key, after_key)) = field.split_once('=') else {
+        return Err(PortOptionsError::MissingValue(field.trim().to_owned()).into());
+    };
+    let tail = rest[key.len() + 1..].trim_start();
+
+    let (key, quoted) = match (key.strip_prefix('"'), tail.strip_prefix('"')) {
+        (Some(key), _) => (key, tail),
+        (None, Some(quoted)) => (key, quoted),
+        (None, None) => {
+            *rest = &rest[field.len()..];
+            return Ok((key.trim(), after_key.trim().into()));
+        }
+    };
+
+    let mut value = String::new();
+    *rest = quoted;
+    loop {
+        let (text, after) = rest.split_once('"').ok_or(RouteError::UnclosedQuote)?;
+        value.push_str(text);
+        *rest = after;
+
+        match after.strip_prefix('"') {
+            Some(after_pair) => *rest = after_pair,
+            None if after.trim_start().chars().next().is_none_or(|it| it == ',') => break,
+            None => return Err(RouteError::UnclosedQuote),
+        }
+        value.push('"');
+    }
+    Ok((key.trim(), value.into()))
 }

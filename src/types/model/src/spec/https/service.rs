@@ -1,8 +1,8 @@
 //! The routes of one service, and the checks that concern all of them.
 
-use super::Route;
+use super::{Route, RouteFile};
 use crate::limits::{MAX_ROUTE_TARGETS, MAX_ROUTES_PER_SERVICE};
-use crate::spec::{ServiceSpec, SpecError};
+use crate::spec::{Protocol, ServiceSpec, SpecError};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the routes in the labels of `spec`, ordered by name. Fails if one is invalid, or if the
@@ -45,7 +45,48 @@ pub(in crate::spec) fn parse_routes(spec: &ServiceSpec) -> Result<Vec<Route>, Sp
         }
     }
 
+    for route in routes.iter().filter(|route| route.rules.is_guarded()) {
+        if let Some(bypass) = find_bypass(route, &routes, spec) {
+            return Err(SpecError::in_label(&route.label_key(), bypass));
+        }
+    }
     Ok(routes)
+}
+
+/// Describes another way to the requests that the rules of `guarded` refuse, if there is one.
+fn find_bypass(guarded: &Route, routes: &[Route], spec: &ServiceSpec) -> Option<String> {
+    let proxy = guarded.proxy()?;
+    let target = proxy.target;
+
+    let mut ports = spec.ports.iter();
+    if ports.any(|port| port.protocol == Protocol::Tcp && port.target == target) {
+        return Some(format!(
+            "the service also publishes the container's port {target}, where this route's rules do \
+             not apply: remove that published port"
+        ));
+    }
+
+    for other in routes.iter().filter(|other| !other.rules.is_guarded()) {
+        let Some(other_proxy) = other.proxy().filter(|it| it.target == target) else {
+            continue;
+        };
+
+        // A route that strips its path leads to every path of the container.
+        let shares_paths = match other.path.as_str() {
+            "/" => proxy.strip_path,
+            _ => other_proxy.strip_path,
+        };
+        let is_open_preview = other_proxy.options.preview && !proxy.options.preview;
+
+        if is_open_preview || (shares_paths && other.host == guarded.host) {
+            return Some(format!(
+                "the route for {} reaches the same paths of the container without this route's \
+                 rules: give it rules too",
+                other.address()
+            ));
+        }
+    }
+    None
 }
 
 /// Returns why the service cannot have `route`, or `None` if it can.
@@ -66,6 +107,11 @@ impl ServiceSpec {
     pub fn route_targets(&self) -> BTreeSet<u16> {
         let proxies = self.routes.iter().filter_map(Route::proxy);
         proxies.map(|proxy| proxy.target).collect()
+    }
+
+    /// Iterates over the secrets and configs that the rules of the routes need.
+    pub fn route_files(&self) -> impl Iterator<Item = RouteFile> {
+        self.routes.iter().flat_map(|route| route.rules.files())
     }
 
     /// Returns true if a route forwards requests to the tasks.

@@ -35,6 +35,7 @@ fn route_with_only_host_and_target_has_defaults() {
         tls: TlsMode::Auto,
         http: PlainHttp::Redirect,
         hsts: None,
+        rules: Default::default(),
     };
 
     let route = Route::parse("target=8080, host=App.Example.com").unwrap();
@@ -81,7 +82,7 @@ fn host_with_underscore_is_refused_only_if_its_certificate_would_be_ordered() {
 #[test]
 fn invalid_route_reports_specific_error() {
     let long_path = format!("host=a.com,target=1,path=/{}", "a".repeat(256));
-    let long_text = "x".repeat(1_025);
+    let long_text = "x".repeat(20_000);
 
     for (text, expected) in [
         ("", "host is missing"),
@@ -90,7 +91,7 @@ fn invalid_route_reports_specific_error() {
         ("host=a.com,host=b.com", "host is given twice"),
         ("host=a.com,port=80", "unknown option \"port\""),
         ("host=a.com,target=1,add-prefix=/v2", "route to a proxy"),
-        ("host=a.com,target=1,allow=10.0.0.1", "route to a proxy"),
+        ("host=a.com,target=1,listen=10.0.0.1", "route to a proxy"),
         ("host=a.com,target=1,protocol=https", "publish its TLS port"),
         ("host=https://a.com,target=1", "not a URL"),
         ("host=a.com,target=0", "1 to 65535"),
@@ -112,7 +113,7 @@ fn invalid_route_reports_specific_error() {
         ("host=a.com,redirect=A.com", "redirect to itself"),
         ("host=a.com,redirect=*.b.com", "not a wildcard"),
         (long_path.as_str(), "at most 256 bytes"),
-        (long_text.as_str(), "more than the 1024"),
+        (long_text.as_str(), "more than the 16384"),
     ] {
         let error = Route::parse(text).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
@@ -222,5 +223,104 @@ proptest! {
 
         let parsed = Route::from_label(&route.label_key(), &route.to_string());
         prop_assert_eq!(parsed, Ok(Some(route)));
+    }
+}
+
+#[test]
+fn rules_survive_formatting_in_every_way_of_quoting() {
+    let expected = "host=a.test,target=1,allow=10.0.0.0/8,allow=2001:db8::1/128,rate-limit=5/m,\
+                    basic-auth=users,forward-auth=sso:9/,error-page=sorry,compress=true,\
+                    header=\"Clear: \"\"a\"\", b=c\",header=Alt-Svc: h3=\":443\"";
+
+    for header in [
+        r#"header="Clear: ""a"", b=c""#,
+        r#" "header=Clear:""a"", b=c" "#,
+    ] {
+        let text = format!(
+            "host=a.test, target=1, compress=true, {header},header=Alt-Svc: h3=\":443\", \
+             allow=10.1.2.3/8,\n allow=2001:db8::1, rate-limit=5/m, basic-auth=users, \
+             forward-auth=sso:9, error-page=sorry,"
+        );
+        let route = Route::parse(&text).unwrap();
+
+        assert_eq!(route.to_string(), expected);
+        assert_eq!(Route::parse(expected).unwrap(), route);
+        assert_eq!(route.rules.headers[0].value, r#""a", b=c"#);
+    }
+}
+
+#[test]
+fn invalid_rule_names_its_cause() {
+    for (option, expected) in [
+        ("allow=office", "expected an IP address"),
+        ("allow=10.0.0.1,10.0.0.2", "allow=A,allow=B"),
+        ("rate-limit=0/m", "such as 5/m"),
+        ("rate-limit=5", "such as 5/m"),
+        ("basic-auth=ann:hunter2", "takes the name"),
+        ("basic-auth=a,basic-auth=b", "basic-auth"),
+        ("forward-auth=http://sso:9/", "without a scheme"),
+        ("compress=gzip", "true or false"),
+        ("header=A", "NAME: VALUE"),
+        ("header=A: 1\r\nB: 2", "on one line"),
+        ("header=Content-Length: 1", "sets this header itself"),
+        ("header=Cache-Control: public, max-age=1", "header=\"NAME"),
+        ("header=\"A: 1, 2", "not closed"),
+    ] {
+        let error = Route::parse(&format!("host=a.test,target=1,{option}"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(expected) && !error.contains("hunter2"),
+            "{option}: {error}"
+        );
+    }
+}
+
+#[test]
+fn guarded_route_beside_another_way_to_its_target_is_refused() {
+    let error_with = |guarded: &str, other: &str, published: u16| {
+        let spec = serde_json::json!({
+            "Name": "web",
+            "Labels": {
+                "peer.canary": "10%",
+                "peer.route.a": format!("host=a.test,target=80,allow=10.0.0.1,{guarded}"),
+                "peer.route.b": other,
+            },
+            "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+            "EndpointSpec": {"Ports": [{"TargetPort": published, "PublishedPort": 8080}]},
+        });
+        crate::spec::parse(&spec.to_string())
+            .err()
+            .map(|error| error.reason)
+    };
+
+    assert_eq!(error_with("path=/admin", "host=a.test,target=80", 81), None);
+    assert_eq!(
+        error_with("path=/", "host=a.test,path=/hook,target=80", 81),
+        None
+    );
+    for (guarded, other, published, expected) in [
+        ("path=/", "host=b.test,target=81", 80, "also publishes"),
+        (
+            "path=/",
+            "host=b.test,target=80,preview=true",
+            81,
+            "b.test reaches",
+        ),
+        (
+            "path=/",
+            "host=a.test,path=/x,strip-path=true,target=80",
+            81,
+            "a.test/x reaches",
+        ),
+        (
+            "path=/x,strip-path=true",
+            "host=a.test,target=80",
+            81,
+            "a.test reaches",
+        ),
+    ] {
+        let error = error_with(guarded, other, published).unwrap_or_default();
+        assert!(error.contains(expected), "{guarded} {other}: {error}");
     }
 }

@@ -1,7 +1,10 @@
 //! The protocol feature that all members must support before an operator writes a value.
 
 use crate::services::{REJECTION_SINCE, Revision, Service};
-use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, STANDBY_LABEL};
+use crate::spec::{
+    self, DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, ROUTE_LABEL_PREFIX, RULES_SINCE, Route,
+    STANDBY_LABEL,
+};
 use crate::trust::access::ApiClient;
 use crate::trust::grant::GRANTS_SINCE;
 use crate::volumes::standby::STANDBY_SINCE;
@@ -61,6 +64,12 @@ pub(super) fn service_feature(service: &Service) -> Feature {
 /// An older agent would ignore the label of a standby. One of version 1 cannot parse a spec that has
 /// a later label of the backup policy.
 pub(super) fn revision_feature(revision: &Revision) -> Feature {
+    if has_route_rules(&revision.spec_json) {
+        return Feature {
+            name: "a rule of a route",
+            since: RULES_SINCE,
+        };
+    }
     if revision.spec_json.contains(&format!("\"{STANDBY_LABEL}\"")) {
         return STANDBY;
     }
@@ -72,6 +81,26 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
     }
     Feature::BASE
 }
+
+/// Returns true if an older agent cannot parse a route of the spec.
+fn has_route_rules(spec_json: &str) -> bool {
+    if !spec_json.contains(ROUTE_LABEL_PREFIX) {
+        return false;
+    }
+
+    let Ok(spec) = spec::parse(spec_json) else {
+        return false;
+    };
+    spec.labels
+        .iter()
+        .any(|(key, value)| Route::needs_rules(key, value))
+}
+
+/// An older agent would keep serving the host.
+pub(super) const MAINTENANCE: Feature = Feature {
+    name: "the maintenance of a host",
+    since: RULES_SINCE,
+};
 
 /// An older agent would not listen on the port.
 pub(super) const API_PORT: Feature = Feature {

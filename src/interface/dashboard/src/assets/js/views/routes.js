@@ -29,6 +29,7 @@ const TONES = {
   ordering: "busy",
   waiting: "busy",
   "renewal-failed": "warn",
+  maintenance: "warn",
 };
 
 export function routesView() {
@@ -62,6 +63,8 @@ function routesTable(routes, dnsFindings) {
     Target: ({ Redirect, Target, Replicas }) =>
       Redirect ? `redirect to ${Redirect}` : `port ${Target}, ${Replicas} ready`,
     TLS: (route) => tag(route.TLS),
+    Rules: (route) => inline(route.Rules.map(tag)),
+    Refused: (route) => inline(Object.entries(route.Refused).map(([rule, count]) => tag(`${rule}: ${count}`))),
     State: (route) => [state(route), dnsWarning(route)],
   };
   const empty = {
