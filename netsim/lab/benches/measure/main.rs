@@ -50,7 +50,7 @@ enum Benchmark {
     /// Compare a published port with a direct connection and with Docker's own port (needs ab and
     /// wrk)
     Ports(ports::Options),
-    /// Compare a route with nginx, HAProxy, Traefik and Caddy (needs wrk, nginx and haproxy)
+    /// Compare a route with nginx, HAProxy, Traefik and Caddy (needs wrk, h2load and all but Caddy)
     Routes(routes::Options),
     /// Measure how long a removed task stays in the cluster's DNS
     Dns(Rounds),

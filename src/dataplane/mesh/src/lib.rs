@@ -85,6 +85,7 @@ mod swarm_rules;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod traffic;
 mod traffic_report;
 mod tunnel;

@@ -17,6 +17,7 @@ use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, traffic_report, udp};
+use crate::threads::ProxyThreads;
 use futures_util::future::BoxFuture;
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::https::CertificateTable;
@@ -83,6 +84,7 @@ impl UserspaceDataPlane {
             pool: Pool::start(routing.clone(), stop.clone()),
             budget: Arc::new(NodeBudget::default()),
             buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
+            threads: ProxyThreads::new(stop.clone()),
             stop: stop.clone(),
         });
 

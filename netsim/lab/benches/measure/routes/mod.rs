@@ -5,28 +5,39 @@
 
 mod proxies;
 mod report;
+mod workloads;
 
 use crate::{Rounds, Target};
 use anyhow::{Context, Result, ensure};
-use netsim_lab::bench::load_tools::{milliseconds_after, number_after, wrk_failures};
 use netsim_lab::load::scenarios::wait_ready;
 use netsim_lab::process::is_installed;
 use netsim_lab::self_signed::SelfSigned;
 use netsim_lab::{Lab, address, image, wait_until};
 use proxies::{PROXIES, Proxy};
-use report::{MANY_HOSTS, Measurement, ONE_HOST};
+use report::Round;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
+use workloads::{AUTHORIZATION, GUARDED, MANY_HOSTS, PLAIN, Workload};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NODE: usize = 1;
-/// The host of all measured requests.
+const PEER: &str = "peer";
+/// The one other proxy that has the same rules.
+const TRAEFIK: &str = "traefik";
+/// The host without rules.
 const HOST: &str = "app.example.com";
+/// The host with [`RULES`].
+const RULES_HOST: &str = "rules.example.com";
+/// The host with `forward-auth`. The container approves the requests itself.
+const AUTH_HOST: &str = "auth.example.com";
+const RULES: &str = "allow=10.0.0.0/8,rate-limit=1000000/s,basic-auth=users,compress=true,\
+                     header=X-Site:shop";
+/// Traefik computes the hash for every request, so this is the fastest kind.
+const USERS: &str = "ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=";
 /// The number of hosts in the measurement [`MANY_HOSTS`].
 const HOST_COUNT: usize = 1_000;
 const ROUTE_OPTIONS: &str = "target=5000,tls=custom,http=allow";
-const SCHEMES: [&str; 2] = ["http", "https"];
 const PEER_PORTS: Ports = Ports {
     http: 80,
     https: 443,
@@ -37,17 +48,6 @@ const PEER_PORTS: Ports = Ports {
 struct Ports {
     http: u16,
     https: u16,
-}
-
-impl Ports {
-    fn url(self, scheme: &str) -> String {
-        let port = if scheme == "https" {
-            self.https
-        } else {
-            self.http
-        };
-        format!("{scheme}://{HOST}:{port}/")
-    }
 }
 
 /// Options of the benchmark.
@@ -62,10 +62,10 @@ pub struct Options {
 
 /// Runs the benchmark in a new lab. Fails if a program is missing, or if any request fails.
 pub fn run(target: &Target, options: &Options) -> Result<()> {
-    for program in ["wrk", "openssl", "nginx", "haproxy"] {
+    for program in ["wrk", "h2load", "openssl", "nginx", "haproxy", TRAEFIK] {
         ensure!(
             is_installed(program),
-            "{program} is not in PATH: install the Debian package with that name"
+            "{program} is not in PATH: install it from Debian or conda-forge"
         );
     }
 
@@ -77,20 +77,44 @@ pub fn run(target: &Target, options: &Options) -> Result<()> {
     prepare(&lab, &proxies)?;
 
     // The first round warms the caches and is discarded.
-    measure_round(&lab, &proxies, options.seconds)?;
+    measure_round(&lab, &proxies, 1)?;
     let mut results = Vec::new();
     for _ in 0..options.rounds.count {
         results.push(measure_round(&lab, &proxies, options.seconds)?);
     }
 
     lab.down()?;
-    target.store(vec![report::table(&results)])
+
+    let names = Vec::from_iter(proxies.iter().map(|proxy| proxy.program));
+    let baselines = proxies.iter().filter(|proxy| proxy.is_baseline);
+    let baselines = Vec::from_iter(baselines.map(|proxy| proxy.program));
+    let plain = [&PLAIN[..], &[MANY_HOSTS]].concat();
+
+    target.store(vec![
+        report::table(
+            "Routes against the better of nginx and HAProxy",
+            &plain,
+            &names,
+            &baselines,
+            &results,
+        ),
+        report::table(
+            "Rules of routes against Traefik",
+            &GUARDED,
+            &[TRAEFIK],
+            &[TRAEFIK],
+            &results,
+        ),
+    ])
 }
 
 /// Starts the container and all proxies, and waits until each forwards requests.
 fn prepare(lab: &Lab, proxies: &[&Proxy]) -> Result<()> {
     wait_ready(lab, NODE)?;
-    fs::write(hosts_file(lab), format!("{} {HOST}\n", address(NODE)))?;
+    fs::write(
+        hosts_file(lab),
+        format!("{} {HOST} {RULES_HOST} {AUTH_HOST}\n", address(NODE)),
+    )?;
 
     let identity = SelfSigned::create(&lab.config.dir, "DNS:*.example.com")?;
     run_peer(
@@ -101,19 +125,26 @@ fn prepare(lab: &Lab, proxies: &[&Proxy]) -> Result<()> {
             identity.key.display()
         ),
     )?;
+    crate::run_on(
+        lab,
+        NODE,
+        &format!("echo '{USERS}' | peer secret create users -"),
+    )?;
     run_peer(
         lab,
         &format!(
-            "service create -q --name app --route host={HOST},{ROUTE_OPTIONS} {}",
+            "service create -q --name app --route host={HOST},{ROUTE_OPTIONS} \
+             --route host={RULES_HOST},{ROUTE_OPTIONS},{RULES} \
+             --route host={AUTH_HOST},{ROUTE_OPTIONS},forward-auth=app:5000/ {}",
             image("1")
         ),
     )?;
-    wait_forwarding(lab, PEER_PORTS)?;
+    wait_forwarding(lab, PEER, PEER_PORTS)?;
 
     let backend = container_address(lab)?;
     for proxy in proxies {
         proxy.start(lab, &backend, &identity)?;
-        wait_forwarding(lab, proxy.ports).context(proxy.program)?;
+        wait_forwarding(lab, proxy.program, proxy.ports).context(proxy.program)?;
     }
     Ok(())
 }
@@ -140,15 +171,22 @@ fn container_address(lab: &Lab) -> Result<String> {
 }
 
 /// Waits for the container's response, because `wrk` would also count a redirect as a success.
-fn wait_forwarding(lab: &Lab, ports: Ports) -> Result<()> {
-    for scheme in SCHEMES {
-        let url = ports.url(scheme);
+fn wait_forwarding(lab: &Lab, proxy: &str, ports: Ports) -> Result<()> {
+    for workload in workloads_of(proxy) {
+        let url = workload.url(ports);
         wait_until(&format!("{url} responds"), TIMEOUT, || {
-            run_client(lab, &format!("curl -sk -m 5 {url}"))
-                .is_ok_and(|body| body.starts_with("Hello from greeter"))
+            run_client(lab, &format!("curl -sk -m 5 -H '{AUTHORIZATION}' {url}"))
+                .is_ok_and(|body| body.starts_with("Hello from greeter") || body.starts_with("xxx"))
         })?;
     }
     Ok(())
+}
+
+fn workloads_of(proxy: &str) -> Vec<Workload> {
+    match proxy {
+        PEER | TRAEFIK => [&PLAIN[..], &GUARDED].concat(),
+        _ => PLAIN.to_vec(),
+    }
 }
 
 fn hosts_file(lab: &Lab) -> PathBuf {
@@ -175,15 +213,35 @@ fn run_client(lab: &Lab, line: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn measure_round(lab: &Lab, proxies: &[&Proxy], seconds: u64) -> Result<Vec<Measurement>> {
-    let mut round = Vec::new();
-    for proxy in proxies {
-        round.extend(measure(lab, proxy.program, proxy.ports, seconds)?);
+fn measure_round(lab: &Lab, proxies: &[&Proxy], seconds: u64) -> Result<Round> {
+    let others = proxies.iter().map(|proxy| (proxy.program, proxy.ports));
+    let all = Vec::from_iter(others.chain([(PEER, PEER_PORTS)]));
+
+    let mut round = Round::new();
+    let mut measure = |workload: Workload, proxy: &'static str, ports: Ports| -> Result<()> {
+        let output = run_client(lab, &workload.command(ports, seconds))?;
+        let rate = workload.rate(&output).context(proxy)?;
+
+        eprintln!("  {:<28} {proxy:<8} {rate:>7.0}/s", workload.name);
+        round.insert((workload.name, proxy), rate);
+        Ok(())
+    };
+
+    for workload in workloads_of(PEER) {
+        for &(proxy, ports) in &all {
+            if workloads_of(proxy)
+                .iter()
+                .any(|it| it.name == workload.name)
+            {
+                measure(workload, proxy, ports)?;
+            }
+        }
     }
-    round.extend(measure(lab, ONE_HOST, PEER_PORTS, seconds)?);
 
     add_other_hosts(lab)?;
-    round.extend(measure(lab, MANY_HOSTS, PEER_PORTS, seconds)?);
+    for &(proxy, ports) in &all {
+        measure(MANY_HOSTS, proxy, ports)?;
+    }
     run_peer(lab, "service rm others")?;
     wait_other_hosts(lab, "404")?;
     Ok(round)
@@ -210,36 +268,11 @@ fn add_other_hosts(lab: &Lab) -> Result<()> {
 fn wait_other_hosts(lab: &Lab, status: &str) -> Result<()> {
     let request = format!(
         "curl -s -m 30 -o /dev/null -w '%{{http_code}}' -H 'Host: host1.example.com' {}",
-        PEER_PORTS.url("http")
+        MANY_HOSTS.url(PEER_PORTS)
     );
     let description = format!("the other hosts respond with {status}");
 
     wait_until(&description, TIMEOUT, || {
         run_client(lab, &request).is_ok_and(|code| code == status)
     })
-}
-
-/// Measures one proxy with each scheme, and prints the progress.
-fn measure(lab: &Lab, proxy: &'static str, ports: Ports, seconds: u64) -> Result<Vec<Measurement>> {
-    let mut measurements = Vec::new();
-    for scheme in SCHEMES {
-        let line = format!("wrk -t1 -c30 -d{seconds}s --latency {}", ports.url(scheme));
-        let output = run_client(lab, &line)?;
-        ensure!(
-            wrk_failures(&output) == 0,
-            "{proxy}: requests failed:\n{output}"
-        );
-
-        let per_second = number_after(&output, "Requests/sec:")?;
-        let p99_ms = milliseconds_after(&output, "99%")?;
-        eprintln!("  {proxy:<18} {scheme:<5} {per_second:>7.0}/s, p99 {p99_ms:.2} ms");
-
-        measurements.push(Measurement {
-            proxy,
-            scheme,
-            per_second,
-            p99_ms,
-        });
-    }
-    Ok(measurements)
 }

@@ -1,7 +1,7 @@
 //! The proxies that the benchmark compares with peer. Each sets forwarding headers, keeps
 //! its connections to the backend open, and writes no access log.
 
-use super::{HOST, NODE, Ports};
+use super::{AUTH_HOST, HOST, NODE, Ports, RULES_HOST, USERS};
 use anyhow::Result;
 use netsim_lab::self_signed::SelfSigned;
 use netsim_lab::{Lab, namespace};
@@ -11,7 +11,7 @@ use std::fs;
 pub struct Proxy {
     /// The name of its program.
     pub program: &'static str,
-    /// Whether it is a baseline for the ratios. The other proxies run only if they are installed.
+    /// Whether it is a baseline for the ratios. Caddy runs only if it is installed.
     pub is_baseline: bool,
     pub(super) ports: Ports,
     /// The arguments that precede the path of the configuration file.
@@ -83,6 +83,9 @@ impl Proxy {
             .template
             .replace("@DIR@", &dir.to_string_lossy())
             .replace("@HOST@", HOST)
+            .replace("@RULES_HOST@", RULES_HOST)
+            .replace("@AUTH_HOST@", AUTH_HOST)
+            .replace("@USERS@", USERS)
             .replace("@BACKEND@", backend)
             .replace("@HTTP_PORT@", &self.ports.http.to_string())
             .replace("@HTTPS_PORT@", &self.ports.https.to_string())

@@ -1,80 +1,39 @@
-//! The table of the benchmark. Every number in it is a median over the rounds.
+//! The tables of the benchmark. Every number in them is a median over the rounds.
 
-use super::SCHEMES;
-use super::proxies::PROXIES;
+use super::PEER;
+use super::workloads::Workload;
 use netsim_lab::bench::median;
 use netsim_lab::bench::results::Table;
+use std::collections::BTreeMap;
 
-/// The name of peer's measurement with one route.
-pub const ONE_HOST: &str = "peer, 1 host";
-/// The name of peer's measurement with many routes.
-pub const MANY_HOSTS: &str = "peer, 1,000 hosts";
+/// The requests per second in one round, by the names of the workload and of the proxy.
+pub type Round = BTreeMap<(&'static str, &'static str), f64>;
 
-/// The result of one run of `wrk`.
-#[derive(Debug, Clone, Copy)]
-pub struct Measurement {
-    pub proxy: &'static str,
-    pub scheme: &'static str,
-    pub per_second: f64,
-    pub p99_ms: f64,
-}
+/// Returns a row for each workload, and a column for each of `proxies`. The ratio compares peer with
+/// the best of `baselines`.
+pub fn table(
+    title: &str,
+    workloads: &[Workload],
+    proxies: &[&'static str],
+    baselines: &[&'static str],
+    rounds: &[Round],
+) -> Table {
+    let columns = [&["Requests per second"], proxies, &[PEER, "Ratio"]].concat();
+    let mut table = Table::new(title, &columns);
 
-/// Returns a row for each proxy. All rounds have the same proxies and schemes.
-pub fn table(rounds: &[Vec<Measurement>]) -> Table {
-    let columns = [
-        "Proxy",
-        "HTTP: req/s",
-        "Ratio",
-        "p99 (ms)",
-        "HTTPS: req/s",
-        "Ratio",
-        "p99 (ms)",
-    ];
-    let mut table = Table::new("Routes against the better of nginx and HAProxy", &columns);
-
-    for measurement in rounds.iter().take(1).flatten() {
-        if measurement.scheme != SCHEMES[0] {
-            continue;
+    for Workload { name, .. } in workloads {
+        let mut row = vec![name.to_string()];
+        for proxy in proxies.iter().chain([&PEER]) {
+            let rates = rounds.iter().map(|round| round[&(*name, *proxy)]);
+            row.push(format!("{:.0}", median(rates)));
         }
 
-        let mut row = vec![measurement.proxy.to_owned()];
-        for scheme in SCHEMES {
-            row.extend(cells(rounds, measurement.proxy, scheme));
-        }
+        let ratios = rounds.iter().map(|round| {
+            let rates = baselines.iter().map(|proxy| round[&(*name, *proxy)]);
+            round[&(*name, PEER)] / rates.fold(0.0, f64::max)
+        });
+        row.push(format!("{:.2}", median(ratios)));
         table.rows.push(row);
     }
     table
-}
-
-fn find(round: &[Measurement], proxy: &str, scheme: &str) -> Option<Measurement> {
-    round
-        .iter()
-        .find(|measurement| measurement.proxy == proxy && measurement.scheme == scheme)
-        .copied()
-}
-
-/// Returns the highest throughput of the baselines in a round.
-fn best_baseline(round: &[Measurement], scheme: &str) -> Option<f64> {
-    PROXIES
-        .iter()
-        .filter(|proxy| proxy.is_baseline)
-        .filter_map(|proxy| find(round, proxy.program, scheme))
-        .map(|measurement| measurement.per_second)
-        .reduce(f64::max)
-}
-
-fn cells(rounds: &[Vec<Measurement>], proxy: &str, scheme: &str) -> [String; 3] {
-    // `metric` receives the proxy's result and the throughput of the best baseline.
-    let median_of = |metric: fn(Measurement, f64) -> f64| {
-        median(rounds.iter().filter_map(|round| {
-            let own = find(round, proxy, scheme)?;
-            Some(metric(own, best_baseline(round, scheme)?))
-        }))
-    };
-
-    [
-        format!("{:.0}", median_of(|own, _| own.per_second)),
-        format!("{:.2}", median_of(|own, best| own.per_second / best)),
-        format!("{:.1}", median_of(|own, _| own.p99_ms)),
-    ]
 }

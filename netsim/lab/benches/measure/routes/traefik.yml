@@ -21,6 +21,30 @@ http:
       rule: Host(`@HOST@`)
       service: app
       tls: {}
+    rules:
+      entryPoints: [plain]
+      rule: Host(`@RULES_HOST@`)
+      middlewares: [rules]
+      service: app
+    secure-rules:
+      entryPoints: [secure]
+      rule: Host(`@RULES_HOST@`)
+      middlewares: [rules]
+      service: app
+      tls: {}
+    auth:
+      entryPoints: [plain]
+      rule: Host(`@AUTH_HOST@`)
+      middlewares: [auth]
+      service: app
+  middlewares:
+    rules: {chain: {middlewares: [header, compress, allow, rate, password]}}
+    header: {headers: {customResponseHeaders: {X-Site: shop}}}
+    compress: {compress: {}}
+    allow: {ipAllowList: {sourceRange: [10.0.0.0/8]}}
+    rate: {rateLimit: {average: 1000000, burst: 1000000}}
+    password: {basicAuth: {users: ["@USERS@"]}}
+    auth: {forwardAuth: {address: "http://@BACKEND@/"}}
   services:
     app:
       loadBalancer:

@@ -74,6 +74,7 @@ use super::client_end::ClientEnd;
 use super::connection_limits::ConnectionPermits;
 use super::connector::Connector;
 use super::routing::RoutingState;
+use crate::threads::ProxyThreads;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -126,6 +127,8 @@ pub struct ProxyContext {
     pub budget: Arc<NodeBudget>,
     /// Limits the number of request bodies that are buffered for retries.
     pub buffered_body_permits: Arc<Semaphore>,
+    /// Runs the connections of clients.
+    pub threads: Arc<ProxyThreads>,
     /// Cancelled when the agent stops. Aborts all HTTP connections.
     pub stop: CancellationToken,
 }

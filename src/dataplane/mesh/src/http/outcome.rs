@@ -15,7 +15,7 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Response};
 use std::error::Error;
 use std::io;
-use std::pin::pin;
+use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -28,12 +28,10 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Waits for `response`. Gives up after each [`IDLE_TIMEOUT`] unless `is_upload_alive` returns
 /// true, because a replica usually responds only when it has the whole request.
 pub async fn await_response<T>(
-    response: impl Future<Output = T>,
+    mut response: Pin<&mut impl Future<Output = T>>,
     attempt: &mut Attempt,
     mut is_upload_alive: impl FnMut() -> bool,
 ) -> Result<T, Elapsed> {
-    let mut response = pin!(response);
-
     // An overdue request is counted at once, but its client keeps waiting. `waited` returns `None`
     // once the attempt is counted, which ends this loop.
     while let Some(waited) = attempt.waited() {

@@ -19,6 +19,8 @@ use super::request_body::RequestBody;
 use super::stream_end::{ControlledStream, ReplicaEnd};
 use crate::routing::RoutingState;
 use crate::stream::MeshStream;
+use crate::threads::{self, MAX_THREADS};
+use futures_util::future::Either;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
@@ -38,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 /// How long an idle connection is kept. This is shorter than common server keep-alive timeouts, so
 /// that a server rarely closes a connection just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of idle connections per replica.
+/// Maximum number of idle connections per replica and thread.
 const MAX_IDLE: usize = 256;
 /// How long to wait for a connection that has just finished a response to become ready again.
 const READY_WAIT: Duration = Duration::from_millis(50);
@@ -120,10 +122,16 @@ impl IdleConnection {
 /// Idle HTTP/1.1 and h2c connections, by frontend and replica.
 pub struct Pool {
     routing: Arc<RoutingState>,
-    connections: Mutex<Connections>,
+    /// The connections of each thread, by its [index](threads::current_index).
+    shards: [Shard; MAX_THREADS + 1],
     /// Wakes the task that closes idle connections.
     inserted: Notify,
 }
+
+/// The alignment keeps the locks of two threads out of one cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard(Mutex<Connections>);
 
 /// Each list ends with its most recently used connection.
 type Connections = BTreeMap<PoolKey, Vec<IdleConnection>>;
@@ -143,17 +151,18 @@ pub enum RequestSender {
 
 impl RequestSender {
     /// Sends `request`. The error contains the request if no part of it was sent.
-    #[expect(clippy::result_large_err, reason = "hyper defines the error")]
-    pub async fn send(
+    pub fn send(
         &mut self,
         request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
+    ) -> impl Future<Output = SendResult> + use<> {
         match self {
-            Self::H1 { sender, .. } => sender.try_send_request(request).await,
-            Self::H2(stream) => stream.sender().try_send_request(request).await,
+            Self::H1 { sender, .. } => Either::Left(sender.try_send_request(request)),
+            Self::H2(stream) => Either::Right(stream.sender().try_send_request(request)),
         }
     }
 }
+
+type SendResult = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 /// A connection that is checked out for one request.
 pub struct PooledConnection {
@@ -213,7 +222,7 @@ impl Pool {
     pub fn start(routing: Arc<RoutingState>, stop: CancellationToken) -> Arc<Self> {
         let pool = Arc::new(Self {
             routing,
-            connections: Mutex::default(),
+            shards: Default::default(),
             inserted: Notify::new(),
         });
 
@@ -227,8 +236,14 @@ impl Pool {
         pool
     }
 
+    /// Locks the connections of the current thread.
     fn lock(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock()
+        self.shards[threads::current_index()].0.lock()
+    }
+
+    /// Locks the connections of each thread in turn.
+    fn lock_each(&self) -> impl Iterator<Item = MutexGuard<'_, Connections>> {
+        self.shards.iter().map(|shard| shard.0.lock())
     }
 
     /// Checks out an existing connection to `backend` for the client that has `leases`, if one is
@@ -365,14 +380,18 @@ impl Pool {
     /// one. Called after a connection or protocol error.
     pub fn evict(&self, frontend: Frontend, task: TaskId) {
         let matches_task = |key: &PoolKey| key.frontend == frontend && key.task == task;
-        self.lock().retain(|key, _| !matches_task(key));
+        for mut connections in self.lock_each() {
+            connections.retain(|key, _| !matches_task(key));
+        }
     }
 
     /// Removes the connections that `table` does not allow to stay open, such as those to replicas
     /// that have left it. Called after every route table change.
     pub fn retain_routable(&self, table: &RouteTable) {
-        self.lock()
-            .retain(|key, _| table.allows_keep_alive(key.frontend, key.task, key.target));
+        for mut connections in self.lock_each() {
+            connections
+                .retain(|key, _| table.allows_keep_alive(key.frontend, key.task, key.target));
+        }
     }
 
     /// Periodically closes idle connections. Does not wake up while the pool is empty.
@@ -391,14 +410,16 @@ impl Pool {
     /// Removes closed and expired connections. Returns true if any connection remains.
     fn remove_expired(&self) -> bool {
         let now = Instant::now();
-        let mut connections = self.lock();
+        let mut has_connections = false;
 
-        for idle in connections.values_mut() {
-            idle.retain(|connection| !connection.has_expired(now));
+        for mut connections in self.lock_each() {
+            for idle in connections.values_mut() {
+                idle.retain(|connection| !connection.has_expired(now));
+            }
+            connections.retain(|_, idle| !idle.is_empty());
+            has_connections |= !connections.is_empty();
         }
-        connections.retain(|_, idle| !idle.is_empty());
-
-        !connections.is_empty()
+        has_connections
     }
 }
 
@@ -434,7 +455,7 @@ mod tests {
         drop(routing.replace_table(table(80, &[target])));
         let pool = Arc::new(Pool {
             routing,
-            connections: Mutex::default(),
+            shards: Default::default(),
             inserted: Notify::new(),
         });
         let leases = ClientLeases::default();

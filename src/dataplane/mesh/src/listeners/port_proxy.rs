@@ -113,17 +113,29 @@ impl PortProxy {
             }
             PortMode::Http => {
                 let info = ClientInfo::new(port, from, to, &self.budget, permits);
-                let stream = ClientStream::Plain(Box::new(RawStream::tcp(stream)));
-                let context = self.context.clone();
-                let serve = http::serve(stream, context, info, Stack::Port, stop.clone());
-                self.tasks.spawn(serve);
+                self.context.threads.spawn(stream, &self.tasks, |stream| {
+                    let stream = ClientStream::Plain(Box::new(RawStream::tcp(stream)));
+                    http::serve(
+                        stream,
+                        self.context.clone(),
+                        info,
+                        Stack::Port,
+                        stop.clone(),
+                    )
+                });
             }
             PortMode::Routes(entrance) => {
                 let info = ClientInfo::new(port, from, to, &self.budget, permits);
-                let stream = RawStream::tcp(stream);
-                let edge = self.edge.clone();
-                let serve = edge.serve(entrance, stream, info, Stack::Routes, stop.clone());
-                self.tasks.spawn(serve);
+                self.context.threads.spawn(stream, &self.tasks, |stream| {
+                    let edge = self.edge.clone();
+                    edge.serve(
+                        entrance,
+                        RawStream::tcp(stream),
+                        info,
+                        Stack::Routes,
+                        stop.clone(),
+                    )
+                });
             }
         }
     }

@@ -20,9 +20,7 @@ impl<T: Send, S: Service<T, Output = ProxyResult>> Service<T> for Admit<S> {
         };
         exchange.admission = AdmissionState::Admitted(usage);
 
-        // The future is large. Without the box, every stream's task would have its size, even that
-        // of a refused request or of a response that only waits for its client.
-        Box::pin(self.0.call(target, exchange)).await
+        self.0.call(target, exchange).await
     }
 }
 

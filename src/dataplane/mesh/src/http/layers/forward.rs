@@ -30,6 +30,7 @@ use crate::upload_watch::UploadStatus;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
 use hyper::{Request, Response, StatusCode};
+use std::pin::pin;
 
 /// Sends a request on a pooled or a new connection, and waits for the head of the response.
 pub struct Forward;
@@ -72,10 +73,10 @@ impl Service<Dispatch<'_>> for Forward {
                 .is_some_and(|usage| usage.is_upload_alive())
         };
         let is_replayable = dispatch.body.is_replayable();
+        let response = pin!(pooled.sender.send(request));
         let result = tokio::select! {
-            result = await_response(pooled.sender.send(request), attempt, is_upload_alive) => {
-                result
-            }
+            biased;
+            result = await_response(response, attempt, is_upload_alive) => result,
             // A tunnel is slow to detect a dead node, so also watch the membership state. Only a
             // request that may be sent again (a replayable one) gives up early for that reason.
             () = routing.wait_for_node_down(&dispatch.backend), if is_replayable => {

@@ -35,7 +35,23 @@ where
 {
     type Output = Result<ReplicaResponse, ProxyError>;
 
-    async fn call(&self, destination: &mut D, exchange: &mut Exchange<'_>) -> Self::Output {
+    /// The future is large. Without the box, each layer above would copy it, and every stream's task
+    /// would have its size, even that of a refused request.
+    fn call(
+        &self,
+        destination: &mut D,
+        exchange: &mut Exchange<'_>,
+    ) -> impl Future<Output = Self::Output> + Send {
+        Box::pin(self.try_replicas(destination, exchange))
+    }
+}
+
+impl<S: for<'a> Service<Dispatch<'a>, Output = DispatchResult>> Retry<S> {
+    async fn try_replicas(
+        &self,
+        destination: &mut impl Destination,
+        exchange: &mut Exchange<'_>,
+    ) -> Result<ReplicaResponse, ProxyError> {
         let context = exchange.context;
         let routing = &context.routing;
 
