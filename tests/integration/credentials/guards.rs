@@ -310,10 +310,7 @@ async fn pushed_image_of_another_stack_runs_under_no_name() {
         nodes: Default::default(),
     };
     let name = "production_app:latest".to_owned();
-    let push = Request::PushImage {
-        name,
-        version: version.into(),
-    };
+    let push = Request::PushImage { name, version };
     company.cli.demo.node(0).commit(push).await;
 
     for image in ["production_app".to_owned(), format!("demo/greeter:1@{id}")] {

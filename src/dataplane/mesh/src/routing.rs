@@ -41,7 +41,7 @@ use tracked::ConnectionActivity;
 pub use active_routes::{ActiveRoute, ActiveRoutes};
 pub use peer_model::limits::DRAIN_IDLE_TIME;
 pub use tracked::{ByteCounter, TrackedConnection};
-pub use users::{Login, UserList};
+pub use users::{Login, UserList, Verdict};
 
 /// Held by a connection from replica selection until it is established. A new route table is
 /// reported as applied when all guards of earlier tables are dropped.

@@ -37,6 +37,7 @@ const MAX_CONCURRENT_QUERIES: usize = 4;
 pub type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;
 
 /// A message to the agent loop.
+#[expect(clippy::large_enum_variant, reason = "the channel has few slots")]
 pub enum Command {
     /// A request, its options, the tracing span for logging its outcome, and the reply channel.
     Request(Box<Request>, RequestOptions, Span, oneshot::Sender<Reply>),

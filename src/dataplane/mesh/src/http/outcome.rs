@@ -132,6 +132,7 @@ mod tests {
     use crate::upload_watch::{UploadError, UploadWatch};
     use peer_model::spec::Protocol;
     use peer_routing::MeshEvent;
+    use std::pin::pin;
     use std::sync::Arc;
     use std::task::Poll;
     use tokio::time::sleep;
@@ -174,7 +175,8 @@ mod tests {
     async fn wait_for_response_outlasts_the_timeout_only_during_an_upload() {
         for is_alive in [true, false] {
             let mut attempt = Attempt::default();
-            let result = await_response(sleep(IDLE_TIMEOUT * 3), &mut attempt, || is_alive).await;
+            let result =
+                await_response(pin!(sleep(IDLE_TIMEOUT * 3)), &mut attempt, || is_alive).await;
             assert_eq!(result.is_ok(), is_alive);
         }
     }
@@ -193,7 +195,7 @@ mod tests {
             (&ended, OVERDUE_AFTER, true),
         ] {
             upload.record(read);
-            let result = await_response(sleep(wait), &mut attempt, || false).await;
+            let result = await_response(pin!(sleep(wait)), &mut attempt, || false).await;
             assert!(result.is_ok());
             assert_eq!(attempt.is_pending(), !is_overdue, "{wait:?}");
         }
@@ -211,8 +213,9 @@ mod tests {
                 .unwrap()
                 .traffic,
         );
+        let mut response = std::future::pending::<()>();
         let event = tokio::select! {
-            _ = await_response(std::future::pending::<()>(), &mut attempt, || false) => None,
+            _ = await_response(Pin::new(&mut response), &mut attempt, || false) => None,
             event = events.recv() => event,
         };
         let Some(MeshEvent::Traffic(report)) = event else {

@@ -151,6 +151,7 @@ pub enum RequestSender {
 
 impl RequestSender {
     /// Sends `request`. The error contains the request if no part of it was sent.
+    #[expect(clippy::result_large_err, reason = "hyper defines the error")]
     pub fn send(
         &mut self,
         request: Request<RequestBody>,

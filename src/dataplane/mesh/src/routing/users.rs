@@ -15,11 +15,13 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hyper::header::HeaderValue;
 use peer_model::https::htpasswd;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use ring::digest::{Digest, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
+use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
+use tokio::time::timeout;
 
 static HASHING: Semaphore = Semaphore::const_new(1);
 
@@ -27,6 +29,25 @@ static HASHING: Semaphore = Semaphore::const_new(1);
 const MAX_HEADER_BYTES: usize = 1_024;
 /// The clients of a secret are spread over this many queues.
 const CLIENT_QUEUES: usize = 64;
+/// The most requests in one of those queues. Each holds memory that other routes need.
+const MAX_QUEUED: usize = 128;
+/// How long a request waits for the checks of other passwords.
+const MAX_WAIT: Duration = Duration::from_secs(10);
+
+/// The result of a check.
+pub enum Verdict {
+    /// The password is that of the user with this name.
+    Accepted(HeaderValue),
+    /// The user or the password is wrong.
+    Refused,
+    /// Too many other passwords are waiting.
+    Busy,
+}
+
+struct ClientQueue {
+    places: Semaphore,
+    turn: Mutex<()>,
+}
 
 /// A name and a password that a client has sent.
 pub struct Login {
@@ -49,6 +70,10 @@ impl Login {
             password: password.to_owned(),
         })
     }
+
+    fn digest(&self) -> Digest {
+        digest(&SHA256, self.password.as_bytes())
+    }
 }
 
 struct User {
@@ -61,7 +86,7 @@ struct User {
 /// The users of one secret.
 pub struct UserList {
     users: BTreeMap<String, User>,
-    client_queues: [Mutex<()>; CLIENT_QUEUES],
+    client_queues: [ClientQueue; CLIENT_QUEUES],
     queue_hasher: RandomState,
     queue: Mutex<()>,
 }
@@ -83,31 +108,55 @@ impl UserList {
 
         Self {
             users,
-            client_queues: [const { Mutex::const_new(()) }; CLIENT_QUEUES],
+            client_queues: std::array::from_fn(|_| ClientQueue {
+                places: Semaphore::new(MAX_QUEUED),
+                turn: Mutex::new(()),
+            }),
             queue_hasher: RandomState::new(),
             queue: Mutex::new(()),
         }
     }
 
-    /// Returns the user's name if the password is right.
-    pub async fn check(&self, login: Login, client: IpAddr) -> Option<HeaderValue> {
-        let user = self.users.get(&login.user);
-        let sent = digest(&SHA256, login.password.as_bytes());
-        let recognized = || user.filter(|user| *user.accepted.lock() == sent.as_ref());
-        if let Some(user) = recognized() {
-            return Some(user.name.clone());
+    /// Checks the password that `client` has sent.
+    pub async fn check(&self, login: Login, client: IpAddr) -> Verdict {
+        if let Some(name) = self.recognize(&login) {
+            return Verdict::Accepted(name);
         }
 
-        // A browser sends several requests at once, of which only the first needs the hash.
         let index = self.queue_hasher.hash_one(source_of(client)) as usize % CLIENT_QUEUES;
-        let _client_turn = self.client_queues[index].lock().await;
-        if let Some(user) = recognized() {
-            return Some(user.name.clone());
+        let queue = &self.client_queues[index];
+        let Ok(_place) = queue.places.try_acquire() else {
+            return Verdict::Busy;
+        };
+
+        match timeout(MAX_WAIT, Box::pin(self.check_hash(login, queue))).await {
+            Ok(Some(name)) => Verdict::Accepted(name),
+            Ok(None) => Verdict::Refused,
+            Err(_) => Verdict::Busy,
+        }
+    }
+
+    /// Returns the user's name if this is the password that was accepted last.
+    fn recognize(&self, login: &Login) -> Option<HeaderValue> {
+        let sent = login.digest();
+        let user = self.users.get(&login.user)?;
+        (*user.accepted.lock() == sent.as_ref()).then(|| user.name.clone())
+    }
+
+    /// Returns the user's name if the password matches its hash.
+    async fn check_hash(&self, login: Login, queue: &ClientQueue) -> Option<HeaderValue> {
+        // A browser sends several requests at once, of which only the first needs the hash.
+        let _client_turn = queue.turn.lock().await;
+        if let Some(name) = self.recognize(&login) {
+            return Some(name);
         }
         let _turn = self.queue.lock().await;
 
         // An unknown user takes as long, so that the time reveals no name.
+        let user = self.users.get(&login.user);
         let hash = user.or_else(|| self.users.values().next())?.hash.clone();
+        let sent = login.digest();
+
         let permit = HASHING.acquire().await.ok()?;
         let hashing = tokio::task::spawn_blocking(move || {
             let _permit = permit;

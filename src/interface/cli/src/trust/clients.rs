@@ -293,9 +293,7 @@ async fn request_certificate(
             ports: args.port.clone(),
             networks: args.network.clone(),
         },
-        lifetime: args
-            .expires
-            .map(|Nanos(nanos)| u64::try_from(nanos).unwrap_or(0)),
+        lifetime: args.expires.map(|Nanos(nanos)| nanos),
     };
 
     // An older agent would ignore the limits, and issue a certificate without them.

@@ -1,10 +1,11 @@
 //! The commands that begin and end the maintenance of a host.
 
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, Warning, WarningCode};
 use crate::permissions::Subject;
+use crate::ports::private::absent_nodes_warning;
 use peer_model::https::edge::IpNet;
 use peer_model::https::host::HostName;
 use peer_model::https::maintenance::Maintenance;
@@ -12,6 +13,7 @@ use peer_model::limits::{
     MAX_MAINTENANCE_HOSTS, MAX_MAINTENANCE_MESSAGE_BYTES, MAX_ROUTE_NETWORKS,
 };
 use peer_model::record::{Key, Value};
+use peer_model::spec::Protocol;
 use peer_model::time::WallTime;
 use peer_model::trust::access::ClientRole;
 
@@ -30,12 +32,13 @@ pub fn define_begin<'a>(
         };
         check(&maintenance, context.cluster)?;
 
+        let ClusterState { store, members, .. } = &*context.cluster;
+        let ports = store.edge_settings().ports().map(|it| (Protocol::Tcp, it));
+        let warning = absent_nodes_warning(&ports, members, store);
+
         let value = Value::Maintenance(Box::new(maintenance));
-        Ok(ValidatedWrite::put(
-            host,
-            Key::Maintenance(host.clone()),
-            value,
-        ))
+        let write = ValidatedWrite::put(host, Key::Maintenance(host.clone()), value);
+        Ok(write.warn(Vec::from_iter(warning)))
     })
     .open_to(ClientRole::Deploy, [Subject::Host(host)])
 }

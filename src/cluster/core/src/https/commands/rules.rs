@@ -2,7 +2,7 @@
 
 use crate::cluster::references::{Resolver, rotated_name};
 use crate::cluster::{ClusterState, SpecCache};
-use crate::io::RequestError;
+use crate::io::{RequestError, Warning, WarningCode};
 use crate::stacks::split_suffix;
 use crate::trust::sealing::open_content;
 use peer_crypto::Keyring;
@@ -133,4 +133,20 @@ pub fn changes_guards(old: &[Route], new: &[Route]) -> bool {
     let old = BTreeMap::from_iter(old.iter().map(|it| (it.address(), it.rules.guards())));
     let mut guarded = new.iter().filter(|route| route.rules.is_guarded());
     guarded.any(|route| old.get(&route.address()) != Some(&route.rules.guards()))
+}
+
+/// Returns a warning if a route has guards in `old`, and none in `new`. `--route-add` replaces all
+/// options of a route, so that can happen by mistake.
+pub fn unguarded_warning(old: &[Route], new: &[Route]) -> Option<Warning> {
+    let guarded = old.iter().filter(|route| route.rules.is_guarded());
+    let guarded = BTreeSet::from_iter(guarded.map(Route::address));
+    let opened = new
+        .iter()
+        .find(|it| !it.rules.is_guarded() && guarded.contains(&it.address()))?;
+
+    let message = format!(
+        "the route for {} has lost its rules, and is now open to everyone",
+        opened.address()
+    );
+    Some(Warning::new(WarningCode::General, message))
 }

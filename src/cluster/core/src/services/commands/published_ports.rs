@@ -8,7 +8,7 @@
 use super::ServiceValidator;
 use crate::cluster::StoreExt;
 use crate::https::commands::routes::RouteCheck;
-use crate::https::commands::rules::changes_guards;
+use crate::https::commands::rules::{changes_guards, unguarded_warning};
 use crate::io::{RequestError, Warning};
 use crate::ports::commands::{assign_ports, check_cluster_ports};
 use crate::ports::private::{absent_nodes_warning, opening_warning};
@@ -91,6 +91,7 @@ impl ServiceValidator<'_> {
     ) -> Vec<Warning> {
         let old = service.current;
         let mut warnings = Vec::from_iter(opening_warning(service, old, new, ports, self.specs));
+        warnings.extend(unguarded_warning(self.specs.routes(service), &new.routes));
 
         let before = self.specs.exposure(service, old);
         let mut restricted = before.restricted_ports(&Exposure::new(new, ports));

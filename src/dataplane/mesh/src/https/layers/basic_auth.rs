@@ -3,7 +3,7 @@
 use super::RouteDestination;
 use crate::http::{Exchange, ProxyError, Service};
 use crate::https::request::EdgeRequest;
-use crate::routing::{Login, RoutingState, UserList};
+use crate::routing::{Login, RoutingState, UserList, Verdict};
 use crate::view::Guard;
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, WWW_AUTHENTICATE};
@@ -16,8 +16,6 @@ const FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user");
 const CHALLENGE: &str = r#"Basic realm="Restricted", charset="UTF-8""#;
 /// How long a request waits for a worker to receive the key of a new secret.
 const SECRET_WAIT: Duration = Duration::from_secs(3);
-/// How long a request waits for the checks of other passwords.
-const CHECK_WAIT: Duration = Duration::from_secs(10);
 
 /// Refuses a request without a valid password. The replica gets the user's name in its place.
 pub struct BasicAuth<S>(pub S);
@@ -58,13 +56,17 @@ async fn authenticate(
     let login = login.ok_or_else(unauthorized)?;
 
     let users = users_of(request, &exchange.context.routing).await?;
-    let Ok(user) = timeout(CHECK_WAIT, users.check(login, request.client_ip)).await else {
-        let reason = "too many passwords are waiting for their check: try again";
-        return Err(ProxyError::new(StatusCode::TOO_MANY_REQUESTS, reason));
-    };
-
-    headers.insert(FORWARDED_USER, user.ok_or_else(unauthorized)?);
-    Ok(())
+    match users.check(login, request.client_ip).await {
+        Verdict::Accepted(user) => {
+            headers.insert(FORWARDED_USER, user);
+            Ok(())
+        }
+        Verdict::Refused => Err(unauthorized()),
+        Verdict::Busy => {
+            let reason = "too many passwords are waiting for their check: try again";
+            Err(ProxyError::new(StatusCode::TOO_MANY_REQUESTS, reason))
+        }
+    }
 }
 
 async fn users_of(
