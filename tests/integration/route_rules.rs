@@ -106,18 +106,25 @@ async fn password_follows_deploys_and_updates_on_every_node() {
         .await;
     assert_eq!(refused, "basic-auth:basic-auth=2\n");
 
-    shop.cli.write_file("next", SECRET);
+    // Only the file restores a password, and no rollback does.
+    shop.cli.run(0, "stack rollback shop").await;
+    assert_eq!(shop.get(1, "secret").await.unwrap().status, 401);
+    shop.cli.write_file("users", SECRET);
+    shop.cli.run(0, "deploy").await;
+    assert_eq!(shop.get(1, "changed").await.unwrap().status, 401);
+
+    shop.cli.write_file("next", CHANGED);
     shop.cli.run(0, "secret update shop_users next").await;
-    shop.wait_for("changed", 401).await;
+    shop.wait_for("secret", 401).await;
     assert_eq!(shop.cli.run(0, "service ps -q shop_web").await, tasks);
 
     shop.worker = shop.worker.restart().await;
-    shop.wait_for("secret", 200).await;
+    shop.wait_for("changed", 200).await;
 
     shop.cli.write_file("next", "ann:hunter2");
     for (args, expected) in [
         ("secret update shop_users next", "line 1 has no bcrypt"),
-        ("secret rm shop_users.v3", "shop_web"),
+        ("secret rm shop_users.v4", "shop_web"),
         (
             "service update --publish-add 9999:5000 shop_web",
             "also publishes",
@@ -137,6 +144,18 @@ async fn auth_service_needs_no_route_and_its_absence_closes_the_site() {
     let shop = Shop::deploy("forward-auth=sso:5000/,error-page=sorry").await;
     shop.wait_for("none", 200).await;
 
+    let mut misspelled = shop.cli.command(0, "deploy");
+    let refused = misspelled
+        .env("RULES", "forward-auth=ssso:5000/")
+        .run()
+        .await;
+    refused.expect_error("ssso, which does not exist");
+
+    let open =
+        format!("service update -d --route-add host={HOST},path=/a,target=5000,tls=off shop_web");
+    let warning = shop.cli.try_run(0, &open).await.stderr;
+    assert!(warning.contains("/a is open to everyone"), "{warning}");
+
     shop.cli.run(0, "service scale shop_sso=0").await;
     assert_eq!(shop.wait_for("none", 503).await, "<h1>Sorry</h1>");
 
@@ -144,7 +163,7 @@ async fn auth_service_needs_no_route_and_its_absence_closes_the_site() {
     assert!(status.contains("no task of its forward-auth"), "{status}");
     assert_eq!(
         shop.cli.run(0, "route ls --format {{.State}}").await,
-        "auth-unavailable\n"
+        "auth-unavailable\nready\n"
     );
     shop.cli.demo.shutdown().await;
 }

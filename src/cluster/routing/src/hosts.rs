@@ -225,11 +225,15 @@ fn winners(claims: &[Claim]) -> Vec<Arc<ServedRoute>> {
     rivals.map(winner).collect()
 }
 
-/// Returns the first of the claims for one path. If it has no guards, it gets the rules of a later
-/// one that has. A route that moves to another service is thus guarded from the start of the move.
+/// Returns the first of the claims for one path. It gets the rules of a later one that keep more
+/// out. A route that moves to another service is thus guarded from the start of the move.
 fn winner(rivals: &[&Claim]) -> Arc<ServedRoute> {
     let oldest = &rivals[0].served;
-    let guarded = rivals.iter().find(|it| it.served.route.rules.is_guarded());
+    // The last maximum wins, so the reversal prefers the oldest claim.
+    let guarded = rivals
+        .iter()
+        .rev()
+        .max_by_key(|it| it.served.route.rules.protection());
     let Some(guarded) = guarded.filter(|it| it.served.service != oldest.service) else {
         return oldest.clone();
     };

@@ -94,17 +94,16 @@ impl<'a> Resolver<'a> {
             .chain(route_files.map(|object| (object.kind, object.id)))
     }
 
-    /// Returns the version that a rule of a route uses: the latest rotation after the one that the
-    /// rule names, or else that one.
+    /// Returns the version that a rule of a route uses: the latest that [replaces](replaces_file) the
+    /// one that the rule names, or else that one.
     pub fn route_file(self, file: &RouteFile) -> Option<&'a Object> {
         let id = ObjectId::from_name(self.cluster, file.kind, &file.name);
-        let (base, number) = split_suffix(&file.name);
 
-        let is_later_rotation = |object: &&Object| {
-            rotated_name(object) == Some(base) && split_suffix(&object.name).1 > number
-        };
-        let rotations = self.store.objects(file.kind).filter(is_later_rotation);
-        let latest = rotations.max_by_key(|object| split_suffix(&object.name).1);
+        let later = self
+            .store
+            .objects(file.kind)
+            .filter(|it| replaces_file(it, file));
+        let latest = later.max_by_key(|object| split_suffix(&object.name).1);
         latest.or_else(|| self.store.object(file.kind, id))
     }
 
@@ -297,10 +296,19 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// Returns the name of an object's first version, if an operator has created it as a rotation.
-pub fn rotated_name(object: &Object) -> Option<&str> {
-    let base = object.labels.get(VERSION_OF_LABEL)?;
-    object.labels.contains_key(ROTATED_LABEL).then_some(base)
+/// Returns true if a rule uses `object` in place of the version that it names. An error page follows
+/// `peer config update`. Users follow every new version, so that no rollback restores a password.
+pub fn replaces_file(object: &Object, file: &RouteFile) -> bool {
+    let (base, number) = split_suffix(&file.name);
+    let is_version = object
+        .labels
+        .get(VERSION_OF_LABEL)
+        .is_some_and(|it| it == base);
+    if object.kind != file.kind || !is_version || split_suffix(&object.name).1 <= number {
+        return false;
+    }
+
+    file.kind == ObjectKind::Secret || object.labels.contains_key(ROTATED_LABEL)
 }
 
 /// Returns the keys of a network's record and of its subnet.

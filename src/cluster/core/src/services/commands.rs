@@ -38,6 +38,7 @@ use crate::command::definition::{Definition, QueueSubject, ReplyKind};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::https::commands::routes::certificate_warnings;
+use crate::https::commands::rules;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::jobs::commands::{check_unowned, schedule_changes};
 use crate::jobs::owned::HookAction;
@@ -202,7 +203,7 @@ impl<'a> ServiceValidator<'a> {
             ));
         }
         self.check_references(&spec, None, None)?;
-        crate::https::commands::rules::check_new_name(&spec, self.store, self.specs)?;
+        rules::check_new_name(&spec, self.store, self.specs)?;
         warnings.extend(check_writers(
             &spec,
             None,
@@ -216,6 +217,7 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
+        warnings.extend(rules::unguarded_warning(&[], &spec.routes));
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 

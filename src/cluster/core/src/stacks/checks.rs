@@ -10,10 +10,11 @@ use super::order::{Obstacles, Transition, describe_port, fixed_ports};
 use super::{Deployed, Refusal};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Warning, WarningCode};
+use peer_model::ids::ServiceId;
 use peer_model::spec::{PRE_START_LABEL, PublishMode, SHARED_LABEL, ServiceSpec, SpecError};
 use peer_model::stacks::{Outcome, Phase, Release};
 use peer_store::Store;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Fails if two services have the same route. The validation of one service accepts that, because
 /// it cannot distinguish it from a route that is moving.
@@ -33,6 +34,49 @@ pub fn check_distinct_routes(transitions: &[Transition<'_>]) -> Result<(), Refus
                     "give one of them another host or path",
                 ));
             }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a new `forward-auth` names a service that neither exists nor is in the release. Its route
+/// would refuse every request.
+pub fn check_auth_services(
+    transitions: &[Transition<'_>],
+    release: &Release,
+    cluster: &ClusterState,
+) -> Result<(), Refusal> {
+    fn names_in(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+        let options = spec.routes.iter().flat_map(|it| &it.rules.forward_auth);
+        options.map(|auth| &auth.service)
+    }
+
+    // The refusal would show a limited client which services of other stacks exist.
+    let is_limited = release.grant.as_ref().is_some_and(|it| it.is_limited());
+    let prefix = format!("{}_", release.stack);
+
+    let mut known = BTreeSet::from_iter(transitions.iter().map(|it| &it.new.name));
+    known.extend(
+        transitions
+            .iter()
+            .filter_map(|it| it.old)
+            .flat_map(names_in),
+    );
+
+    for name in transitions.iter().flat_map(|it| names_in(it.new)) {
+        if known.contains(name) || (is_limited && !name.starts_with(&prefix)) {
+            continue;
+        }
+
+        if cluster
+            .store
+            .service(ServiceId::from_name(cluster.id, name))
+            .is_none()
+        {
+            return Err(Refusal::of_stack(
+                format!("forward-auth names the service {name}, which does not exist"),
+                "name a service of these files, or one that `peer service ls` shows",
+            ));
         }
     }
     Ok(())

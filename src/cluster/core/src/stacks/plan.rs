@@ -199,6 +199,7 @@ fn order_manifest(
 
     let transitions = transitions(release, services, &specs, cluster)?;
     checks::check_distinct_routes(&transitions)?;
+    checks::check_auth_services(&transitions, release, cluster)?;
 
     let obsolete = obsolete_services(release, draft, cluster);
     for (service, transition) in services.iter().zip(&transitions) {

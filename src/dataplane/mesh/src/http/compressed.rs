@@ -81,7 +81,7 @@ impl Encoder {
 
 /// The compressed form of another body.
 pub struct CompressedBody {
-    source: ResponseBody,
+    pub(super) source: ResponseBody,
     /// `None` after the end of the data.
     encoder: Option<Encoder>,
     /// True if the encoder has received bytes since it was last flushed.

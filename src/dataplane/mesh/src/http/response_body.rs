@@ -69,6 +69,17 @@ impl ProxiedBody {
     }
 }
 
+impl ResponseBody {
+    /// Returns true if the body is not a replica's.
+    pub fn is_generated(&self) -> bool {
+        match self {
+            Self::Generated(_) => true,
+            Self::Proxied(_) => false,
+            Self::Compressed(compressed) => compressed.source.is_generated(),
+        }
+    }
+}
+
 impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;

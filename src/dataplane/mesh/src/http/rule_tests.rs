@@ -186,7 +186,7 @@ async fn no_spelling_of_a_guarded_path_takes_another_route() {
 
     for path in
         "/admin //admin /%61dmin /x/../admin /./admin /admin/ /ADMIN /Admin/x /admin;x /;x/admin \
-                 /admin%2Fx /%2Fadmin /admin%5Cx /%5Cadmin /admin. /admin%20 /admin%3F /%2561dmin \
+                 /admin%2Fx /%2Fadmin /admin%5Cx /%5Cadmin /admin. /adm%C4%B1n /admin%20 /admin%3F /%2561dmin \
                  /x/%252e%252e/admin /admin/open/..;/x /admin/open/%252e%252e/x /admin/OPEN \
                  http://shop/admin http://SHOP./admin"
             .split_whitespace()
@@ -396,7 +396,8 @@ async fn forward_auth_decides_and_alone_names_the_user() {
 #[tokio::test]
 async fn missing_auth_service_fails_the_request_with_the_error_page() {
     let app = server("app").await;
-    let route = "forward-auth=sso:9/,error-page=sorry,header=X-Site: shop";
+    let route =
+        "forward-auth=sso:9/,error-page=sorry,header=X-Site: shop,header=Cache-Control: max-age=9";
     let mut edge = Edge::start(&[route], app.port, &[]).await;
     edge.set_file(ObjectKind::Config, "sorry", "<h1>Sorry</h1>")
         .await;
@@ -405,6 +406,7 @@ async fn missing_auth_service_fails_the_request_with_the_error_page() {
     assert_eq!((reply.status, &*reply.text), (503, "<h1>Sorry</h1>"));
     assert_eq!(reply.headers["content-type"], "text/html; charset=utf-8");
     assert_eq!(reply.headers["x-site"], "shop");
+    assert_eq!(reply.headers["cache-control"], "no-store");
 }
 
 #[tokio::test]

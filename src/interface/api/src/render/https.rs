@@ -126,7 +126,11 @@ fn problems(view: &RouteView, status: Option<&CertificateStatus>) -> Vec<Problem
     }
     problems.extend(view.maintenance.iter().map(|it| Problem {
         state: RouteState::Maintenance,
-        text: format!("end it with `peer route maintenance off '{}'`", it.host),
+        text: format!(
+            "{}: end that with `peer route maintenance off '{}'`",
+            it.describe(),
+            it.host
+        ),
     }));
     problems.extend(view.rule_fault.iter().map(|it| Problem {
         state: RouteState::AuthUnavailable,

@@ -25,7 +25,7 @@ pub enum MaintenanceCommand {
         /// Plain text for the visitors
         #[arg(long, value_name = "TEXT")]
         message: Option<String>,
-        /// Address or network that still reaches the services (repeatable)
+        /// Address or network that gets no 503; the routes' own rules still apply (repeatable)
         #[arg(long, value_name = "CIDR", value_parser = parse_client_network)]
         allow: Vec<IpNet>,
     },

@@ -18,6 +18,9 @@ pub enum HtpasswdError {
     /// The file has only comments and empty lines.
     #[error("it has no user: add one with `htpasswd -B FILE USER`")]
     NoUser,
+    /// The line with this number has the user of an earlier one.
+    #[error("its line {0} repeats a user: remove one of the two")]
+    Duplicate(usize),
     /// The line with this number has this fault.
     #[error("its line {0} {1}: write it with `htpasswd -B FILE USER`")]
     Line(usize, &'static str),
@@ -39,7 +42,7 @@ pub fn parse(content: &[u8]) -> Result<BTreeMap<&str, &str>, HtpasswdError> {
 
         let (user, hash) = parse_line(line).map_err(|fault| HtpasswdError::Line(number, fault))?;
         if users.insert(user, hash).is_some() {
-            return Err(HtpasswdError::Line(number, "repeats a user"));
+            return Err(HtpasswdError::Duplicate(number));
         }
     }
 

@@ -17,3 +17,19 @@ pub struct Maintenance {
     /// When it began.
     pub since: WallTime,
 }
+
+impl Maintenance {
+    /// Describes the response and the clients that do not get it.
+    pub fn describe(&self) -> String {
+        let mut text = "it responds with 503".to_owned();
+
+        if !self.message.is_empty() {
+            text += &format!(" and {:?}", self.message);
+        }
+        if !self.allow.is_empty() {
+            let networks = Vec::from_iter(self.allow.iter().map(IpNet::to_string));
+            text += &format!(", except to {}", networks.join(", "));
+        }
+        text
+    }
+}

@@ -107,7 +107,9 @@ pub fn lenient_path(path: &str) -> Option<Vec<u8>> {
         }
 
         if let Some(last) = name.iter().rposition(|byte| !b". ".contains(byte)) {
-            lenient.extend(name[..=last].iter().map(u8::to_ascii_lowercase));
+            // Some letters, such as the dotless i, meet others only in upper case.
+            let upper = String::from_utf8_lossy(&name[..=last]).to_uppercase();
+            lenient.extend(upper.to_lowercase().bytes());
             lenient.push(b'/');
         }
     }

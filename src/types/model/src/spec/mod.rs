@@ -62,8 +62,8 @@ pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
 pub use https::{
-    AuthService, PlainHttp, ProxyRoute, ROUTE_LABEL_PREFIX, RULES_SINCE, RateLimit, ResponseHeader,
-    Route, RouteAction, RouteAddress, RouteError, RouteFile, RouteRules, TlsMode,
+    AuthService, PlainHttp, Protection, ProxyRoute, ROUTE_LABEL_PREFIX, RULES_SINCE, RateLimit,
+    ResponseHeader, Route, RouteAction, RouteAddress, RouteError, RouteFile, RouteRules, TlsMode,
 };
 pub use jobs::one_off::{DumpLoad, ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
 pub use jobs::pre_start::{

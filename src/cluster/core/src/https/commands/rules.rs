@@ -1,14 +1,15 @@
 //! Validation of what the rules of routes refer to: secrets, configs and other services.
 
-use crate::cluster::references::{Resolver, rotated_name};
+use crate::cluster::references::{Resolver, replaces_file};
 use crate::cluster::{ClusterState, SpecCache};
 use crate::io::{RequestError, Warning, WarningCode};
 use crate::stacks::split_suffix;
 use crate::trust::sealing::open_content;
 use peer_crypto::Keyring;
 use peer_model::https::htpasswd;
+use peer_model::https::url_path::strip_path_prefix;
 use peer_model::secrets::{Object, ObjectKind};
-use peer_model::spec::{Route, RouteFile, ServiceSpec};
+use peer_model::spec::{Protection, Route, RouteFile, ServiceSpec};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,10 +44,7 @@ pub fn check_files(
 pub fn check_rotation(new: &Object, cluster: &ClusterState) -> Result<(), RequestError> {
     let routes = cluster.specs.all_routes(&cluster.store);
     let mut files = routes.flat_map(|(_, route)| route.rules.files());
-    let is_replaced = |file: RouteFile| {
-        file.kind == new.kind && rotated_name(new) == Some(split_suffix(&file.name).0)
-    };
-    if !files.any(is_replaced) {
+    if !files.any(|file| replaces_file(new, &file)) {
         return Ok(());
     }
 
@@ -135,18 +133,46 @@ pub fn changes_guards(old: &[Route], new: &[Route]) -> bool {
     guarded.any(|route| old.get(&route.address()) != Some(&route.rules.guards()))
 }
 
-/// Returns a warning if a route has guards in `old`, and none in `new`. `--route-add` replaces all
-/// options of a route, so that can happen by mistake.
+/// Returns a warning if a change opens to everyone what was, or seems to be, closed.
 pub fn unguarded_warning(old: &[Route], new: &[Route]) -> Option<Warning> {
-    let guarded = old.iter().filter(|route| route.rules.is_guarded());
-    let guarded = BTreeSet::from_iter(guarded.map(Route::address));
-    let opened = new
-        .iter()
-        .find(|it| !it.rules.is_guarded() && guarded.contains(&it.address()))?;
-
-    let message = format!(
-        "the route for {} has lost its rules, and is now open to everyone",
-        opened.address()
+    let old = BTreeMap::from_iter(old.iter().map(|it| (it.address(), it.rules.protection())));
+    let closed = Vec::from_iter(
+        new.iter()
+            .filter(|it| it.rules.protection() == Protection::Access),
     );
-    Some(Warning::new(WarningCode::General, message))
+
+    for route in new.iter().filter(|it| it.proxy().is_some()) {
+        let address = route.address();
+        let protection = route.rules.protection();
+
+        // `--route-add` replaces all options of a route.
+        let message = match old.get(&address) {
+            Some(before) if *before > protection => {
+                format!("the route for {address} has lost a rule that protected it")
+            }
+            None if protection < Protection::Access
+                && let Some(outer) = closed.iter().find(|it| overrides(route, it)) =>
+            {
+                format!(
+                    "the route for {address} is open to everyone, although it takes requests from the \
+                     protected route for {}: repeat that route's rules to protect it too",
+                    outer.address()
+                )
+            }
+            _ => continue,
+        };
+        return Some(Warning::new(WarningCode::General, message));
+    }
+    None
+}
+
+/// Returns true if `route` gets some of the requests that `outer` would get without it.
+fn overrides(route: &Route, outer: &Route) -> bool {
+    let is_below = |path: &str, prefix: &str| strip_path_prefix(path, prefix).is_some();
+    if route.host == outer.host {
+        return is_below(&route.path, &outer.path);
+    }
+
+    let shares_paths = is_below(&route.path, &outer.path) || is_below(&outer.path, &route.path);
+    shares_paths && outer.host.covers(&route.host)
 }

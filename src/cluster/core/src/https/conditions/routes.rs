@@ -24,7 +24,11 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.push(Condition::warning(
             ConditionKind::Maintenance,
             Subject::host(host.as_str()),
-            format!("it responds with 503 since {}", maintenance.since.rfc3339()),
+            format!(
+                "since {:.19}Z, {}",
+                maintenance.since.rfc3339(),
+                maintenance.describe()
+            ),
             format!("end the maintenance with `peer route maintenance off '{host}'`"),
         ));
     }

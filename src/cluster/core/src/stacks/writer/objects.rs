@@ -27,6 +27,7 @@ use peer_api_types::{
 };
 use peer_model::ids::ObjectId;
 use peer_model::secrets::{Object, ObjectKind, template_driver};
+use peer_model::spec::Route;
 use peer_model::stacks::{Change, ROTATED_LABEL, Verb};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -212,6 +213,7 @@ impl Writer<'_> {
         // The file has not changed, and its version or a later rotation still exists.
         if let Some(version) = earlier.and_then(|earlier| earlier.get(&object.digest))
             && self.lookups().follow_rotations(kind, version).is_some()
+            && !self.has_replaced_users(object, version, versions)
         {
             return Some(version.clone());
         }
@@ -225,6 +227,25 @@ impl Writer<'_> {
             && earlier.is_none()
             && versions.iter().any(|it| self.has_content(kind, it, object));
         is_replaced_secret.then(|| newest.name.clone())
+    }
+
+    /// Returns true if a route would not use the `version` of its `basic-auth`, because a release that
+    /// was rolled back has created a later one.
+    fn has_replaced_users(
+        &self,
+        object: &ManifestObject,
+        version: &str,
+        versions: &[Version],
+    ) -> bool {
+        let mut later = versions.iter().rev().take_while(|it| it.name != version);
+        if ObjectKind::from(object.kind) != ObjectKind::Secret || later.all(|it| it.is_rotation) {
+            return false;
+        }
+
+        let services = self.draft.manifest.services.iter();
+        let labels = services.flat_map(|service| service.spec.labels.iter().flatten());
+        let mut routes = labels.filter_map(|(key, value)| Route::from_label(key, value).ok()?);
+        routes.any(|route| route.rules.basic_auth.as_ref() == Some(&object.name))
     }
 
     fn has_content(&self, kind: ObjectKind, version: &Version, object: &ManifestObject) -> bool {

@@ -53,7 +53,7 @@ async fn authenticate(
     let login = headers
         .remove(AUTHORIZATION)
         .and_then(|it| Login::parse(&it));
-    let login = login.ok_or_else(unauthorized)?;
+    let login = login.ok_or_else(|| unauthorized("this site needs a user name and a password"))?;
 
     let users = users_of(request, &exchange.context.routing).await?;
     match users.check(login, request.client_ip).await {
@@ -61,7 +61,7 @@ async fn authenticate(
             headers.insert(FORWARDED_USER, user);
             Ok(())
         }
-        Verdict::Refused => Err(unauthorized()),
+        Verdict::Refused => Err(unauthorized("the user name or the password is wrong")),
         Verdict::Busy => {
             let reason = "too many passwords are waiting for their check: try again";
             Err(ProxyError::new(StatusCode::TOO_MANY_REQUESTS, reason))
@@ -96,10 +96,7 @@ async fn wait_for_users(file: &RouteFile, routing: &RoutingState) -> Arc<UserLis
     }
 }
 
-fn unauthorized() -> ProxyError {
-    ProxyError::new(
-        StatusCode::UNAUTHORIZED,
-        "this site needs a user name and a password",
-    )
-    .with_header(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE))
+fn unauthorized(reason: &'static str) -> ProxyError {
+    let challenge = HeaderValue::from_static(CHALLENGE);
+    ProxyError::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, challenge)
 }

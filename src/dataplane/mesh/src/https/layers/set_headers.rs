@@ -2,6 +2,7 @@
 
 use crate::http::{Exchange, ProxyResponse, Service};
 use crate::https::request::EdgeRequest;
+use hyper::header::{CACHE_CONTROL, HeaderValue};
 
 /// Sets the route's headers on every response, also on the proxy's own.
 pub struct SetHeaders<S>(pub S);
@@ -17,6 +18,12 @@ impl<S: Service<EdgeRequest, Output = ProxyResponse>> Service<EdgeRequest> for S
         {
             // This replaces all values of a name.
             response.headers_mut().extend(route.rules.headers.clone());
+
+            // The route's `Cache-Control` is meant for the application's pages.
+            if response.status().is_server_error() && response.body().is_generated() {
+                let no_store = HeaderValue::from_static("no-store");
+                response.headers_mut().insert(CACHE_CONTROL, no_store);
+            }
         }
         response
     }

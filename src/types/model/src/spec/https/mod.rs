@@ -12,7 +12,9 @@ mod rules;
 mod service;
 
 pub use error::RouteError;
-pub use rules::{AuthService, RULES_SINCE, RateLimit, ResponseHeader, RouteFile, RouteRules};
+pub use rules::{
+    AuthService, Protection, RULES_SINCE, RateLimit, ResponseHeader, RouteFile, RouteRules,
+};
 pub(super) use service::parse_routes;
 
 use super::{AppProtocol, PortOptions};

@@ -53,6 +53,17 @@ pub struct RouteRules {
     pub error_page: Option<String>,
 }
 
+/// How much the rules of a route keep out. Each variant includes the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// Every request passes.
+    None,
+    /// Every client passes, at a limited rate.
+    Rate,
+    /// Only some clients or users pass.
+    Access,
+}
+
 /// The value of `forward-auth`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AuthService {
@@ -88,7 +99,7 @@ pub struct ResponseHeader {
 pub struct RouteFile {
     /// A secret has users, and a config an error page.
     pub kind: ObjectKind,
-    /// The name of one version. A later rotation replaces that version.
+    /// The name of one version. A later one can replace it.
     pub name: String,
 }
 
@@ -145,7 +156,18 @@ impl RouteRules {
 
     /// Returns true if a rule can refuse a request.
     pub fn is_guarded(&self) -> bool {
-        self.has_login() || !self.allow.is_empty() || self.rate_limit.is_some()
+        self.protection() != Protection::None
+    }
+
+    /// Returns how much the rules keep out.
+    pub fn protection(&self) -> Protection {
+        if self.has_login() || !self.allow.is_empty() {
+            Protection::Access
+        } else if self.rate_limit.is_some() {
+            Protection::Rate
+        } else {
+            Protection::None
+        }
     }
 
     /// Returns true if a request must come from a known user.

@@ -66,7 +66,10 @@ fn find_bypass(guarded: &Route, routes: &[Route], spec: &ServiceSpec) -> Option<
         ));
     }
 
-    for other in routes.iter().filter(|other| !other.rules.is_guarded()) {
+    for other in routes
+        .iter()
+        .filter(|it| it.rules.protection() < guarded.rules.protection())
+    {
         let Some(other_proxy) = other.proxy().filter(|it| it.target == target) else {
             continue;
         };
@@ -81,7 +84,7 @@ fn find_bypass(guarded: &Route, routes: &[Route], spec: &ServiceSpec) -> Option<
         if is_open_preview || (shares_paths && other.host == guarded.host) {
             return Some(format!(
                 "the route for {} reaches the same paths of the container without this route's \
-                 rules: give it rules too",
+                 rules: repeat them there",
                 other.address()
             ));
         }

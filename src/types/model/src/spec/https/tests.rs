@@ -303,7 +303,7 @@ fn guarded_route_beside_another_way_to_its_target_is_refused() {
         ("path=/", "host=b.test,target=81", 80, "also publishes"),
         (
             "path=/",
-            "host=b.test,target=80,preview=true",
+            "host=b.test,target=80,preview=true,rate-limit=9/s",
             81,
             "b.test reaches",
         ),
