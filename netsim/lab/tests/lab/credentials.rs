@@ -50,8 +50,8 @@ impl Company {
         self.0.run(1, &self.script(commands))
     }
 
-    /// Runs `commands` in which `peer` is the pipeline, and `bob` is Docker's client of a contractor.
-    /// Returns their output, as an error if they fail.
+    /// Runs `commands` in which `peer` is the pipeline, and `bob` is Docker's client of a
+    /// contractor. Returns their output, as an error if they fail.
     fn client(&self, commands: &str) -> Result<String, String> {
         let api = format!("tcp://{}:2376", address(1));
         let script = self.script(&format!(

@@ -362,11 +362,7 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
         "node1 container.copy-in",
         "node2 container.copy-out",
     ] {
-        assert_eq!(
-            count(&format!("uid 0 {once} web.1")),
-            1,
-            "{once}: {entries}"
-        );
+        assert_eq!(count(&format!("root {once} web.1")), 1, "{once}: {entries}");
     }
 
     assert!(
@@ -379,7 +375,7 @@ fn audit_log_has_accesses_without_secrets(cluster: &Cluster) {
 
     let node1 = run(cluster, 1, "peer node inspect -f '{{.ID}}' node1");
     assert_eq!(
-        count(&format!("uid 0 node1 container.exec box.{}", node1.trim())),
+        count(&format!("root node1 container.exec box.{}", node1.trim())),
         2,
         "a local task: {entries}"
     );

@@ -28,8 +28,8 @@ pub struct ServedRoute {
     pub route: Route,
     /// The destination of the route's `forward-auth`.
     pub auth_target: Option<RouteTarget>,
-    /// True if any route of the service has a login. The service may then believe the headers with a
-    /// user's identity, whichever route a request takes.
+    /// True if any route of the service has a login. The service may then believe the headers with
+    /// a user's identity, whichever route a request takes.
     pub trusts_identity: bool,
 }
 

@@ -96,8 +96,8 @@ pub struct RouteTable {
     pub hosts: Hosts,
     /// The settings of the edge. See [`RouteTable::http_port`] for the ports to open.
     pub edge: Arc<EdgeSettings>,
-    /// The content of the secrets and configs that the rules of the routes need, as far as this node
-    /// can open them.
+    /// The content of the secrets and configs that the rules of the routes need, as far as this
+    /// node can open them.
     pub files: Arc<BTreeMap<RouteFile, FileContent>>,
     /// The hosts that are in maintenance.
     pub maintenance: Arc<BTreeMap<HostName, Arc<Maintenance>>>,

@@ -26,7 +26,8 @@ thread_local! {
     static INDEX: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns the number of the proxy's thread that runs the caller, counted from 1. It is 0 on any other.
+/// Returns the number of the proxy's thread that runs the caller, counted from 1. It is 0 on any
+/// other.
 pub fn current_index() -> usize {
     INDEX.get()
 }

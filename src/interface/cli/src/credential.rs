@@ -41,8 +41,8 @@ pub fn encode(issued: &IssueCertResponse) -> Result<String, CliError> {
     Ok(format!("{PREFIX}{}", parts.join(".")))
 }
 
-/// Returns the value of [`CREDENTIAL_ENV`], if it is set. An empty value counts, because that is how
-/// a pipeline passes a secret that it lacks.
+/// Returns the value of [`CREDENTIAL_ENV`], if it is set. An empty value counts, because that is
+/// how a pipeline passes a secret that it lacks.
 pub fn from_environment() -> Option<String> {
     Some(
         std::env::var_os(CREDENTIAL_ENV)?
@@ -84,8 +84,8 @@ fn invalid(problem: &str) -> CliError {
         .hint("set it to the whole output of: peer cert issue --client NAME --role ROLE --out -")
 }
 
-/// Returns the cluster's refusal of the client's certificate, if it has been revoked or has expired.
-/// A stream ends without a reason in that case.
+/// Returns the cluster's refusal of the client's certificate, if it has been revoked or has
+/// expired. A stream ends without a reason in that case.
 pub async fn refusal(client: &Client) -> Option<CliError> {
     if !client.has_certificate() {
         return None;

@@ -76,8 +76,8 @@ impl Stack {
         self.builds.contains_key(name) || self.builds.keys().any(|it| self.own_name(it) == name)
     }
 
-    /// Returns the name under which a client that is no administrator pushes `image`. It starts with
-    /// the stack's name, so that it replaces no image of another stack.
+    /// Returns the name under which a client that is no administrator pushes `image`. It starts
+    /// with the stack's name, so that it replaces no image of another stack.
     pub fn own_name(&self, image: &str) -> String {
         let prefix = format!("{}_", self.name.to_ascii_lowercase());
         let reference = ImageRef::parse(image);

@@ -60,9 +60,9 @@ pub struct IssuedClient {
     pub expires: WallTime,
 }
 
-/// Reads what a client presents in a certificate in DER format. Returns `None` if it is malformed or
-/// has no valid client name. Does not verify the signature: an identity grants nothing unless the
-/// cluster lists it.
+/// Reads what a client presents in a certificate in DER format. Returns `None` if it is malformed
+/// or has no valid client name. Does not verify the signature: an identity grants nothing unless
+/// the cluster lists it.
 pub fn client_identity(der: &[u8]) -> Option<ClientIdentity> {
     let (_, cert) = X509Certificate::from_der(der).ok()?;
 

@@ -1,5 +1,5 @@
-//! The stream through which a full node counts the requests that the rules of routes have refused on
-//! all nodes.
+//! The stream through which a full node counts the requests that the rules of routes have refused
+//! on all nodes.
 //!
 //! The client sends an empty request, and the server responds with its [`Refusals`].
 

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 /// The requests per second in one round, by the names of the workload and of the proxy.
 pub type Round = BTreeMap<(&'static str, &'static str), f64>;
 
-/// Returns a row for each workload, and a column for each of `proxies`. The ratio compares peer with
-/// the best of `baselines`.
+/// Returns a row for each workload, and a column for each of `proxies`. The ratio compares peer
+/// with the best of `baselines`.
 pub fn table(
     title: &str,
     workloads: &[Workload],

@@ -94,8 +94,8 @@ impl<'a> Resolver<'a> {
             .chain(route_files.map(|object| (object.kind, object.id)))
     }
 
-    /// Returns the version that a rule of a route uses: the latest that [replaces](replaces_file) the
-    /// one that the rule names, or else that one.
+    /// Returns the version that a rule of a route uses: the latest that [replaces](replaces_file)
+    /// the one that the rule names, or else that one.
     pub fn route_file(self, file: &RouteFile) -> Option<&'a Object> {
         let id = ObjectId::from_name(self.cluster, file.kind, &file.name);
 
@@ -296,8 +296,9 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// Returns true if a rule uses `object` in place of the version that it names. An error page follows
-/// `peer config update`. Users follow every new version, so that no rollback restores a password.
+/// Returns true if a rule uses `object` in place of the version that it names. An error page
+/// follows `peer config update`. Users follow every new version, so that no rollback restores a
+/// password.
 pub fn replaces_file(object: &Object, file: &RouteFile) -> bool {
     let (base, number) = split_suffix(&file.name);
     let is_version = object

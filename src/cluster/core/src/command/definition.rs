@@ -4,9 +4,9 @@
 //! A feature's `commands` module has one `define_*` function for each of its commands.
 //! [`crate::requests::dispatch`] maps a request to that function.
 //!
-//! Invariant: the defaults permit the least. Only an administrator may request the command, a worker
-//! (a node that may only run tasks) may not send it, and it can be neither queued nor a part of a
-//! batch.
+//! Invariant: the defaults permit the least. Only an administrator may request the command, a
+//! worker (a node that may only run tasks) may not send it, and it can be neither queued nor a part
+//! of a batch.
 
 use super::pins::PinTarget;
 use super::write::ValidatedWrite;

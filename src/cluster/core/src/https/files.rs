@@ -171,8 +171,8 @@ fn files_for<'a>(
     routes: impl Iterator<Item = &'a Route>,
     cluster: &ClusterState,
 ) -> BTreeMap<RouteFile, &Object> {
-    // Without the keys of certificates, a worker reads only plain HTTP. A trusted proxy may use that
-    // for every route.
+    // Without the keys of certificates, a worker reads only plain HTTP. A trusted proxy may use
+    // that for every route.
     let has_keys = KeyAccess::of(node, cluster) != KeyAccess::None;
     let reads_all = has_keys || !cluster.store.edge_settings().trusted_proxies.is_empty();
     let readable = routes.filter(|route| reads_all || route.http == PlainHttp::Allow);

@@ -1,8 +1,8 @@
 //! The protection of a stack from the names that another stack's client has taken before it.
 //!
-//! A client of the stack `shop` may call a volume `shop_x_db` while there is no stack `shop_x`. If an
-//! administrator then deploys `shop_x` with the volume `db`, both would have the same data. The same
-//! applies to networks, secrets, configs and pushed images.
+//! A client of the stack `shop` may call a volume `shop_x_db` while there is no stack `shop_x`. If
+//! an administrator then deploys `shop_x` with the volume `db`, both would have the same data. The
+//! same applies to networks, secrets, configs and pushed images.
 
 use super::ownership::{stack_of_record, stack_of_volume};
 use crate::cluster::ClusterState;
@@ -17,8 +17,8 @@ use peer_model::spec::{self, ServiceSpec};
 use peer_model::trust::access::ClientRole;
 use peer_model::trust::grant::Grant;
 
-/// Fails if a service of `write` would use something that has the name of its own stack, but belongs
-/// to a stack whose client may not change the service.
+/// Fails if a service of `write` would use something that has the name of its own stack, but
+/// belongs to a stack whose client may not change the service.
 pub fn check_no_lookalike(
     write: &ValidatedWrite,
     cluster: &ClusterState,
@@ -61,7 +61,8 @@ fn check_revision(
     Ok(())
 }
 
-/// Returns the name and the stack of each thing that a spec uses and whose name starts with `prefix`.
+/// Returns the name and the stack of each thing that a spec uses and whose name starts with
+/// `prefix`.
 fn names_with_prefix(
     prefix: &str,
     revision: &Revision,

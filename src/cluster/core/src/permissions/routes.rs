@@ -1,7 +1,7 @@
 //! The check of routes against a client's territory.
 //!
-//! The client may keep the hosts, and the files and services of rules, that an administrator gave to
-//! its stacks. None of them gives a task access to anything.
+//! The client may keep the hosts, and the files and services of rules, that an administrator gave
+//! to its stacks. None of them gives a task access to anything.
 
 use super::territory::{Resource, Territory};
 use crate::cluster::ClusterState;
@@ -49,7 +49,8 @@ impl Territory {
         is_foreign.then(|| format!("the host {host} is in use outside this client's stacks"))
     }
 
-    /// A foreign config would be served as an error page, and so would a foreign service's response.
+    /// A foreign config would be served as an error page, and so would a foreign service's
+    /// response.
     fn rule_fault(&self, route: &Route, cluster: &ClusterState) -> Option<String> {
         if !self.grant().is_limited() {
             return None;

@@ -73,7 +73,8 @@ impl Territory {
         Ok(())
     }
 
-    /// Fails unless the client may run tasks with this spec. An *owned job* runs a hook or a command.
+    /// Fails unless the client may run tasks with this spec. An *owned job* runs a hook or a
+    /// command.
     pub(super) fn check_revision(
         &self,
         spec: &ServiceSpec,
@@ -100,8 +101,8 @@ impl Territory {
         self.check_routes(spec, cluster)
     }
 
-    /// Fails if a spec exceeds the baseline, or has a foreign secret, config or network. The error's
-    /// reason is a noun phrase.
+    /// Fails if a spec exceeds the baseline, or has a foreign secret, config or network. The
+    /// error's reason is a noun phrase.
     pub(super) fn check_access(
         &self,
         spec: &ServiceSpec,

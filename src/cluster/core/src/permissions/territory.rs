@@ -1,8 +1,8 @@
 //! The *territory* of a grant: what its stacks have, and what therefore is visible to the client.
 //!
 //! Everything else is *foreign*, whether it belongs to another stack or to none. A volume has no
-//! record of its stack, so the services that mount it decide, and the [`Leftover`] of a removed one.
-//! Its name alone shows nothing: `shop_x_db` could belong to the stack `shop` or to `shop_x`.
+//! record of its stack, so the services that mount it decide, and the [`Leftover`] of a removed
+//! one. Its name alone shows nothing: `shop_x_db` could belong to the stack `shop` or to `shop_x`.
 //!
 //! [`Leftover`]: peer_model::deletion::Leftover
 

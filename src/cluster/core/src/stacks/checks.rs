@@ -39,8 +39,8 @@ pub fn check_distinct_routes(transitions: &[Transition<'_>]) -> Result<(), Refus
     Ok(())
 }
 
-/// Fails if a new `forward-auth` names a service that neither exists nor is in the release. Its route
-/// would refuse every request.
+/// Fails if a new `forward-auth` names a service that neither exists nor is in the release. Its
+/// route would refuse every request.
 pub fn check_auth_services(
     transitions: &[Transition<'_>],
     release: &Release,

@@ -450,7 +450,8 @@ fn with_failure(release: &Release, message: String) -> Release {
     release
 }
 
-/// Returns a node that could not be searched for the volumes of `draft`, and may therefore have one.
+/// Returns a node that could not be searched for the volumes of `draft`, and may therefore have
+/// one.
 fn absent_node_with_volume(draft: &Draft, cluster: &ClusterState) -> Option<NodeId> {
     let services = draft.manifest.services.iter();
     let nodes = services.flat_map(|service| service.existing_volumes.values());

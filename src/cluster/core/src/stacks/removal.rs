@@ -121,8 +121,8 @@ fn objects_of(stack: &str, store: &Store) -> Vec<(ObjectKind, ObjectId)> {
         .collect()
 }
 
-/// Returns the secrets and configs that the stack's files declare as external, with all versions. They
-/// may have the stack's label, but no deploy would create them again.
+/// Returns the secrets and configs that the stack's files declare as external, with all versions.
+/// They may have the stack's label, but no deploy would create them again.
 fn external_objects(stack: &str, cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
     let files = History::of(stack, &cluster.store).current_files();
     let manifest = files.and_then(|release| open_manifest(release.id, cluster).ok());

@@ -74,7 +74,8 @@ pub fn is_identity_header(name: &HeaderName) -> bool {
     IDENTITY_PREFIXES.iter().any(has_prefix)
 }
 
-/// Removes the headers with which a client could pose as a user. Even a trusted proxy passes them on.
+/// Removes the headers with which a client could pose as a user. Even a trusted proxy passes them
+/// on.
 pub fn remove_identity(headers: &mut HeaderMap) {
     let forged = Vec::from_iter(headers.keys().filter(|it| is_identity_header(it)).cloned());
     for name in forged {

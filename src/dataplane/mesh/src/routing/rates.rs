@@ -21,7 +21,8 @@ impl RateLimiter {
         Self(Mutex::new(LruCache::sparse(MAX_CLIENTS)))
     }
 
-    /// Counts a request to the route with the key `route`, or returns the time until one is allowed.
+    /// Counts a request to the route with the key `route`, or returns the time until one is
+    /// allowed.
     pub fn take(&self, route: u64, client: IpAddr, limit: RateLimit) -> Result<(), Duration> {
         let now = Instant::now();
         let mut clients = self.0.lock();

@@ -35,7 +35,8 @@ pub async fn serve(api: &Api, path: &[&str], mut request: HttpRequest) -> ApiRes
     Ok(response)
 }
 
-/// Like [`serve`], for a route about the service with this id, which the client must be able to see.
+/// Like [`serve`], for a route about the service with this id, which the client must be able to
+/// see.
 pub async fn serve_service(api: &Api, id: &str, path: &[&str], request: HttpRequest) -> ApiResult {
     let snapshot = api
         .agent

@@ -88,8 +88,8 @@ async fn name_to_push(api: &Api, query: &Query) -> Result<String, ApiError> {
     Ok(name)
 }
 
-/// Returns false if the current client may not take anything from the engine's image `engine_id` for
-/// its image `name`. The engine has the images of all stacks.
+/// Returns false if the current client may not take anything from the engine's image `engine_id`
+/// for its image `name`. The engine has the images of all stacks.
 async fn may_reuse(api: &Api, engine_id: &str, name: &str) -> Result<bool, ApiError> {
     if current_limits().is_none() {
         return Ok(true);

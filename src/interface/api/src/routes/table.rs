@@ -8,8 +8,8 @@
 //! The method and the path are Rust patterns, and the handler can use the names that the path
 //! binds. The first row that matches applies. The other columns are variants of [`Permission`],
 //! [`Consistency`], [`Scope`], [`Standby`] and [`Handler`]. Without the column `standby`, a node on
-//! standby refuses the route. The argument of a permission is a [`Reach`], and that of a command is a
-//! function of [`replies`].
+//! standby refuses the route. The argument of a permission is a [`Reach`], and that of a command is
+//! a function of [`replies`].
 
 use super::{Handler, Permission, Reach, Route, Row, Scope, Standby, replies};
 use crate::consistency::Consistency;

@@ -44,8 +44,8 @@ pub struct HttpRoute {
     pub options: String,
     /// Those of the options that are rules, such as `allow=10.0.0.0/8`.
     pub rules: Vec<String>,
-    /// The number of requests that each rule has refused on the nodes that have responded, since their
-    /// agents started.
+    /// The number of requests that each rule has refused on the nodes that have responded, since
+    /// their agents started.
     pub refused: std::collections::BTreeMap<String, u64>,
     /// The container's port, or 0 for a redirect.
     pub target: u16,

@@ -229,8 +229,8 @@ impl Writer<'_> {
         is_replaced_secret.then(|| newest.name.clone())
     }
 
-    /// Returns true if a route would not use the `version` of its `basic-auth`, because a release that
-    /// was rolled back has created a later one.
+    /// Returns true if a route would not use the `version` of its `basic-auth`, because a release
+    /// that was rolled back has created a later one.
     fn has_replaced_users(
         &self,
         object: &ManifestObject,

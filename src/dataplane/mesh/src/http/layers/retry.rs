@@ -35,8 +35,8 @@ where
 {
     type Output = Result<ReplicaResponse, ProxyError>;
 
-    /// The future is large. Without the box, each layer above would copy it, and every stream's task
-    /// would have its size, even that of a refused request.
+    /// The future is large. Without the box, each layer above would copy it, and every stream's
+    /// task would have its size, even that of a refused request.
     fn call(
         &self,
         destination: &mut D,

@@ -95,8 +95,8 @@ const RULE_OPTIONS: [&str; 7] = [
     "error-page",
     // With `true`, text is compressed with zstd or gzip. Default: `false`.
     "compress",
-    // `NAME: VALUE` sets a header of every response. It can be repeated. Put a value with a comma in
-    // double quotes: `header="Cache-Control: no-cache, private"`.
+    // `NAME: VALUE` sets a header of every response. It can be repeated. Put a value with a comma
+    // in double quotes: `header="Cache-Control: no-cache, private"`.
     "header",
 ];
 

@@ -232,7 +232,8 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_allowed)
 }
 
-/// Parses the name of a secret or config. The error does not quote the text, which may be a password.
+/// Parses the name of a secret or config. The error does not quote the text, which may be a
+/// password.
 fn parse_name(key: &'static str, text: &str) -> Result<String, RouteError> {
     if !is_name(text) {
         return Err(RouteError::ExpectedName(key));
