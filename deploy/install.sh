@@ -303,10 +303,10 @@ delete_agent_files() {
     [ -f "$1/settings.json" ] || [ -f "$1/identity.json" ] || [ -f "$1/left-cluster" ] || return 0
 
     # The files that identify the directory come last, so that an interrupted purge can be repeated.
-    rm -rf "$1/resolv-conf"
+    rm -rf "$1/resolv-conf" "$1/crashes"
     for file in node-keys state.redb first.bin restored-from addr member.json forgetting reserve \
-        dashboard-addr downloaded-images.json volumes.json engine-rules network.sock ports.sock \
-        watchdog.sock identity.json left-cluster settings.json lock; do
+        dashboard-addr dashboard-key downloaded-images.json volumes.json engine-rules \
+        network.sock ports.sock watchdog.sock identity.json left-cluster settings.json lock; do
         rm -f "$1/$file" "$1/$file.new"
     done
 }

@@ -83,6 +83,12 @@ groups:
         annotations:
           summary: "{{ $labels.service }} is running fewer replicas than desired"
           description: "`peer service ps {{ $labels.service }}` shows the cause."
+      - alert: PeerOutOfMemory
+        expr: max by (job, subject) (peer_condition{kind="out-of-memory"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "A task of {{ $labels.subject }} was killed for lack of memory"
+          description: "`peer service crashes {{ $labels.subject }}` shows its last lines."
       - alert: PeerRolloutPaused
         expr: max by (job, service) (peer_service_rollout_paused) == 1
         labels: { severity: warning }

@@ -8,6 +8,9 @@ pub use crate::https::views::{
 };
 pub use crate::jobs::summary::{RecentRun, RunSummary};
 pub use crate::query::view::*;
+pub use crate::services::updates::{RevisionSummary, UpdateSummary};
+pub use crate::tasks::crashes::CrashedAttempt;
+pub use crate::tasks::queries::RunningContainer;
 pub use crate::volumes::standby::groups::RequestedStorage;
 pub use crate::volumes::standby::queries::{StandbyView, StandbyWork};
 pub use crate::volumes::standby::sets::UsableStandby;

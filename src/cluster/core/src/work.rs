@@ -13,6 +13,9 @@ use std::time::Duration;
 
 /// The pause between two selections of spare images. A selection visits every task.
 const SPARE_IMAGES_PAUSE: Duration = Duration::from_secs(2);
+/// The pause between two queries for crashes. It is short, because their containers may be removed.
+const CRASHES_PAUSE: Duration = Duration::from_millis(100);
+
 /// The shortest and the longest pause between two evaluations of the alerts.
 const MIN_ALERTS_PAUSE: Duration = Duration::from_secs(1);
 const MAX_ALERTS_PAUSE: Duration = Duration::from_secs(5);
@@ -42,6 +45,8 @@ pub enum WorkKind {
     Standbys,
     /// The [port](crate::Query::api_port) on which every node serves the TCP API.
     ApiPort,
+    /// The [crashes](crate::Query::local_crashes) of this node's tasks.
+    Crashes,
 }
 
 /// A change of the core's state.
@@ -60,7 +65,7 @@ pub(crate) enum Change<'a> {
 
 impl WorkKind {
     /// All kinds.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Certificates,
         Self::Backups,
         Self::Alerts,
@@ -68,6 +73,7 @@ impl WorkKind {
         Self::Deletions,
         Self::Standbys,
         Self::ApiPort,
+        Self::Crashes,
     ];
 
     /// Returns how long a task waits before it reads its work again, if the last query took
@@ -79,6 +85,7 @@ impl WorkKind {
                 (query_time * ALERTS_PAUSE_FACTOR).clamp(MIN_ALERTS_PAUSE, MAX_ALERTS_PAUSE)
             }
             Self::SpareImages => SPARE_IMAGES_PAUSE,
+            Self::Crashes => CRASHES_PAUSE,
             Self::Standbys => (query_time * STANDBYS_PAUSE_FACTOR).min(MAX_STANDBYS_PAUSE),
         }
     }
@@ -103,6 +110,16 @@ impl WorkKind {
             },
             Self::Deletions => matches!(change, Change::Record(Key::Deletion(_) | Key::VoterSet)),
             Self::ApiPort => matches!(change, Change::Record(Key::ApiPort)),
+            Self::Crashes => matches!(
+                change,
+                Change::Record(
+                    Key::TaskStatus(_)
+                        | Key::Task(_)
+                        | Key::Service(_)
+                        | Key::Revision(..)
+                        | Key::NodeDescription(_)
+                )
+            ),
             Self::Standbys => matches!(
                 change,
                 Change::Liveness

@@ -122,6 +122,10 @@ pub struct ApiDependencies {
     pub doctor: Arc<dyn NodeChecks>,
     /// Counts what the rules of routes have refused on all nodes. The API's own tests have none.
     pub refusals: Option<peer_operations::refusals::RefusalService>,
+    /// Lists the crashes on all nodes. The API's own tests have none.
+    pub crashes: Option<peer_operations::crashes::CrashService>,
+    /// Reads the resource usage of all nodes. The API's own tests have none.
+    pub node_stats: Option<peer_operations::node_stats::NodeStats>,
     /// Reads and writes the volumes of any node.
     pub volumes: Arc<Coordinator>,
     /// Restores snapshots.

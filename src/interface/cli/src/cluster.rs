@@ -38,6 +38,7 @@ pub enum ClusterCommand {
     /// Show or change the settings of the cluster
     Settings(SettingsArgs),
     Upgrade(crate::hosts::upgrade::UpgradeArgs),
+    Reboot(crate::hosts::reboot::RebootArgs),
 }
 
 const RECOVER_EXAMPLES: &str = "\
@@ -94,6 +95,7 @@ pub async fn run(
         ClusterCommand::Recover(args) => recover(args, client, console).await,
         ClusterCommand::RotateKeys => crate::trust::clients::rotate_keys(client, console).await,
         ClusterCommand::Settings(args) => settings(args, client, console).await,
+        ClusterCommand::Reboot(args) => crate::hosts::reboot::run(args, client, console).await,
         ClusterCommand::Upgrade(args) => crate::hosts::upgrade::run(args, client, console).await,
     }
 }

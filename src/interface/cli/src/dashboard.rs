@@ -12,11 +12,11 @@ use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use peer_api_types::{DashboardResponse, WhoAmI};
+use peer_io_util::web_socket::{self, RequestBody};
 use ring::rand::SystemRandom;
 use serde_json::json;
 use std::net::Ipv4Addr;
@@ -111,11 +111,10 @@ async fn serve(client: &Client, console: &mut Console) -> Result<(), CliError> {
     loop {
         let (stream, _) = listener.accept().await.map_err(failed)?;
         let relay = relay.clone();
-        let service = service_fn(move |request| {
-            let relay = relay.clone();
-            async move { Ok::<_, !>(relay.respond(request).await) }
+        tokio::spawn(async move {
+            let respond = |request| relay.respond(request);
+            web_socket::serve(&http1::Builder::new(), TokioIo::new(stream), respond).await
         });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
@@ -143,7 +142,7 @@ fn start_browser(url: &str) -> std::io::Result<()> {
 }
 
 impl Relay {
-    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path().to_owned();
 
         let entry = self.entry_path.lock().take_if(|entry| *entry == path);
@@ -158,6 +157,7 @@ impl Relay {
         }
 
         let method = request.method().clone();
+        let target = format!("{API_PREFIX}{}", request.uri());
         let Ok(body) = Limited::new(request.into_body(), MAX_BODY_BYTES)
             .collect()
             .await
@@ -165,15 +165,14 @@ impl Relay {
             return error_response(StatusCode::BAD_REQUEST, "cannot read the request's body");
         };
 
-        let path = format!("{API_PREFIX}{path}");
-        match self.client.relay(method, &path, body.to_bytes()).await {
+        match self.client.relay(method, &target, body.to_bytes()).await {
             Ok(response) => response.map(Either::Left),
             Err(error) => error_response(StatusCode::BAD_GATEWAY, CliError::from(error).message()),
         }
     }
 
     /// Compares digests, so that the time of the comparison reveals nothing about the token.
-    fn has_token(&self, request: &Request<Incoming>) -> bool {
+    fn has_token(&self, request: &Request<RequestBody>) -> bool {
         let sent = request
             .headers()
             .get(AUTHORIZATION)

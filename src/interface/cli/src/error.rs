@@ -1,6 +1,7 @@
 //! The CLI's error type and exit codes.
 
 use crate::escape;
+use peer_api_types::UnreachableNode;
 use std::io::{IsTerminal, Write};
 
 /// A command failure: a message, an optional hint on what to do next, and an exit code.
@@ -274,6 +275,22 @@ impl std::fmt::Display for CliError {
 }
 
 impl std::error::Error for CliError {}
+
+/// Fails if a node has not responded. `gap` describes what is therefore missing.
+pub fn check_all_nodes_responded(
+    gap: &str,
+    unreachable: &[UnreachableNode],
+) -> Result<(), CliError> {
+    if unreachable.is_empty() {
+        return Ok(());
+    }
+
+    let nodes = unreachable
+        .iter()
+        .map(|it| format!("{} ({})", it.hostname, it.reason));
+    let nodes = Vec::from_iter(nodes).join(", ");
+    Err(CliError::new(format!("{gap} of {nodes}")).hint("check the nodes with: peer status"))
+}
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,7 @@ use super::client::{ApiError, ApiResult, Client, POLL_INTERVAL, node_path, with_
 use super::console::Console;
 use super::error::CliError;
 use clap::Args;
-use drain::{check_other_node_is_up, check_quorum, check_still_drained, drain, drained_hint};
+use drain::{check_other_node_is_up, check_quorum, drain, drained_hint};
 use peer_api_types::{ClusterStatus, ErrorCode, NodeRole, UpdateResponse};
 use peer_model::units::Nanos;
 use std::time::{Duration, Instant};
@@ -84,13 +84,10 @@ pub async fn leave(
             .await
     };
 
-    // Another client has changed the node since the drain. If it has reactivated the node,
-    // `check_still_drained` fails with a more specific error.
+    // Another client has changed the node since the drain, and may have reactivated it.
     if let Err(error) = &removal
         && error.is(ErrorCode::OutOfSequence)
     {
-        check_still_drained(id, client).await?;
-
         let message = format!("{name} has not left the cluster: another client changed the node");
         return Err(CliError::new(message).hint("to try again: peer leave"));
     }
@@ -343,7 +340,7 @@ mod tests {
                 "GET /peer/status",
                 "GET /peer/status",
                 "GET /peer/status",
-                "GET /nodes/n1"
+                "GET /peer/nodes/n1/drain-plan"
             ]
         );
     }
@@ -369,13 +366,10 @@ mod tests {
                     availability = "drain";
                     (200, json!({}))
                 }
-                ("GET", r#"/tasks?filters={"node":{"n1":true}}"#) => {
+                ("GET", "/peer/nodes/n1/drain-plan") => {
                     polls += 1;
-                    let state = if polls == 1 { "running" } else { "shutdown" };
-                    (
-                        200,
-                        json!([{ "Status": { "State": state } }, { "Status": { "State": "failed" } }]),
-                    )
+                    let tasks = json!({ "Service": "web", "Tasks": 1, "Effect": "stops" });
+                    (200, json!(Vec::from_iter((polls <= 2).then_some(tasks))))
                 }
                 ("DELETE", "/nodes/n1?force=1&version=3") => {
                     removed = true;
@@ -406,9 +400,10 @@ mod tests {
             "{}",
             err.text()
         );
-        assert_eq!(
-            out.text(),
-            "draining: 1 task remaining\ndraining: 0 tasks remaining\nNode node1 left the cluster.\n"
+        assert_eq!(out.text(), "Node node1 left the cluster.\n");
+        assert!(
+            err.text()
+                .starts_with("node1: draining, 1 task remaining\n")
         );
     }
 }

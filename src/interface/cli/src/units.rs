@@ -44,14 +44,19 @@ pub fn parse_since(text: &str) -> Result<Since, InvalidTime> {
 }
 
 impl Since {
-    /// Returns the time as Unix seconds with nine decimal places, the format of Docker's query
-    /// parameters.
-    pub fn to_unix_seconds(self, now: Timestamp) -> String {
+    /// Returns the nanoseconds since the Unix epoch, or 0 for an earlier time.
+    pub fn to_unix_nanos(self, now: Timestamp) -> i128 {
         let nanos = match self {
             Since::Ago(nanos) => now.as_nanosecond() - i128::from(nanos),
             Since::At(timestamp) => timestamp.as_nanosecond(),
         };
-        let nanos = nanos.max(0);
+        nanos.max(0)
+    }
+
+    /// Returns the time as Unix seconds with nine decimal places, the format of Docker's query
+    /// parameters.
+    pub fn to_unix_seconds(self, now: Timestamp) -> String {
+        let nanos = self.to_unix_nanos(now);
         format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
     }
 }

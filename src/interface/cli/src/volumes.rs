@@ -83,14 +83,15 @@ pub struct Inspect {
 const MOVE_EXAMPLES: &str = "\
 Examples:
   peer volume move data node3
-  peer volume move --replace data node1   move it back, over the copy that node1 has kept
+  peer volume move --replace data node1   overwrite other data of that name on node1
   peer volume move --no-copy data node1   use the copy that node1 already has";
 
 /// Move a volume and its task to another node
 ///
 /// Where possible, the task keeps running during a first copy, and stops only for the files that have
 /// changed. The other bound volumes of the same task move too. If the move fails or is interrupted,
-/// the task starts again on its old node. That node keeps its copy. A volume with a standby moves
+/// the task starts again on its old node. That node keeps its copy, which a later move back
+/// replaces once the new one is complete. A volume with a standby moves
 /// as in `peer volume failover`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
@@ -522,6 +523,21 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
         ),
     };
     save(&source, args.output.as_deref(), client, console).await
+}
+
+/// Continues a volume and the others of its task on their standby, unless it has left the node with
+/// the id `from`.
+pub async fn fail_over_from(
+    volume: &str,
+    from: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let current: Volume = client.get(&volume_path(volume)).await?;
+    if current.node_id == from {
+        transfer(&action_path(volume, "failover", &[]), None, client, console).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -14,8 +14,11 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::images;
 use peer_model::images::ImageRef;
 use peer_model::nodes::Availability;
+use peer_model::record::RevisionId;
+use peer_model::services::Service;
+use peer_model::services::progress::RolloutVerdict;
 use peer_model::spec::{self, Mode};
-use peer_operations::{Selection, SnapshotScope};
+use peer_operations::{Selection, SnapshotScope, drain};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -38,10 +41,17 @@ pub enum Action {
         /// The new image reference.
         image: String,
     },
-    /// Rolls a service back to its previous revision.
+    /// Replaces all tasks of a service, as an update does.
+    Restart {
+        /// The service to restart.
+        service: ServiceId,
+    },
+    /// Rolls a service back.
     Rollback {
         /// The service to roll back.
         service: ServiceId,
+        /// The number of the revision that the operator has chosen.
+        revision: u16,
     },
     /// Retries a paused update.
     Resume {
@@ -122,16 +132,20 @@ async fn to_request(
         }
         Action::UpdateImage { service, image } => {
             let view = find(dashboard, service).await?;
-            let spec_json = with_pinned_image(dashboard, &view, &image, warnings).await?;
+            let spec_json = with_pinned_image(dashboard, &view, image.trim(), warnings).await?;
             update_request(&view, spec_json)
         }
-        Action::Rollback { service } => {
+        Action::Restart { service } => {
+            let view = find(dashboard, service).await?;
+            let count = view.spec.task.force_update.wrapping_add(1);
+            update_request(&view, spec::with_force_update(&view.spec_json, count))
+        }
+        Action::Rollback { service, revision } => {
             let view = find(dashboard, service).await?;
             Request::RollbackService {
                 id: service,
                 version: Some(view.index),
-                // `None` selects the previous revision.
-                to: None,
+                to: Some(find_revision(dashboard, &view, revision).await?),
             }
         }
         // Submitting the same spec again restarts the rollout.
@@ -163,6 +177,10 @@ async fn to_request(
         },
         Action::Availability { node, availability } => {
             let availability: Availability = availability.parse()?;
+            if availability == Availability::Drain {
+                warnings.extend(remaining_tasks(dashboard, node).await?);
+            }
+
             Request::UpdateNode {
                 id: node,
                 // The version is not checked, and each other `None` leaves its setting unchanged.
@@ -241,6 +259,46 @@ async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, 
     view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 
+/// Returns the id of the revision with this number, unless it is the current one.
+async fn find_revision(
+    dashboard: &DashboardState,
+    view: &ServiceView,
+    number: u16,
+) -> Result<RevisionId, ApiError> {
+    let Service { id, name, .. } = view.service.clone();
+    let reading = dashboard
+        .agent
+        .query(move |core| core.query().revisions(id));
+    let revisions = reading.await?;
+
+    match revisions
+        .iter()
+        .find(|it| it.revision.id.number() == number)
+    {
+        None => Err(ApiError::not_found(format!(
+            "service {name} has no revision {number}"
+        ))),
+        Some(found) if found.current => Err(ApiError::invalid(format!(
+            "service {name} already has revision {number}"
+        ))),
+        Some(found) => Ok(found.revision.id),
+    }
+}
+
+/// Describes the tasks that a drain leaves on `node`.
+async fn remaining_tasks(
+    dashboard: &DashboardState,
+    node: NodeId,
+) -> Result<Vec<String>, ApiError> {
+    let snapshot = dashboard.agent.snapshot(SnapshotScope::ALL).await?;
+    let plan = drain::plan(&snapshot, node);
+
+    let remaining = plan.iter().filter(|tasks| tasks.effect.blocks_drain());
+    Ok(remaining
+        .map(|tasks| format!("{} stays: {}", tasks.service, tasks.reason))
+        .collect())
+}
+
 fn update_request(view: &ServiceView, spec_json: String) -> Request {
     Request::UpdateService {
         id: view.service.id,
@@ -278,10 +336,11 @@ fn history_row(view: &RevisionView) -> Value {
         .as_ref()
         .map(|canary| json!({"state": canary.state, "summary": canary.summary}));
 
+    let was_rejected = matches!(view.verdict, RolloutVerdict::RolledBack(_));
     json!({
         "number": view.revision.id.number(),
         "current": view.current,
-        "rolledBack": view.rolled_back_from,
+        "rolledBack": !view.current && (view.rolled_back_from || was_rejected),
         "replaced": view.replaced,
         "canary": canary,
         "created": view.revision.created.0,

@@ -1,17 +1,19 @@
-//! On-demand dashboard endpoints: a node's network view and the charts of a canary release.
+//! On-demand dashboard endpoints: a node's network view, the plan of its drain, the crashes of a
+//! service and the charts of its canary release.
 //!
 //! This data changes constantly and few clients need it, so it is not part of the update stream.
 
 use super::DashboardState;
-use crate::node_stats::PeerReachability;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use peer_api::{ApiError, ApiResult, ok};
 use peer_api_types::CanaryStatus;
 use peer_core::view::RevisionView;
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::{NodeId, PublicId, ServiceId};
 use peer_model::services::rollout::Rollout;
 use peer_model::spec;
+use peer_operations::node_stats::PeerReachability;
+use peer_operations::{SnapshotScope, drain};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -63,6 +65,28 @@ fn row(peer: &PeerReachability) -> Value {
         "suspicionTimeout": peer.suspicion_timeout.map(millis),
         "rtt": peer.round_trip.map(|time| time.as_secs_f64() * 1_000.0),
     })
+}
+
+/// Handles `GET /drain-plan/NODE`: returns what a drain would do. Requires the token.
+pub async fn drain_plan(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(node): Path<NodeId>,
+) -> ApiResult {
+    dashboard.authorizer.require_token(&headers)?;
+
+    let snapshot = dashboard.agent.snapshot(SnapshotScope::ALL).await?;
+    ok(&drain::plan(&snapshot, node))
+}
+
+/// Handles `GET /crashes/SERVICE`. Requires the token, because a crash has lines of the log.
+pub async fn crashes(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(service): Path<PublicId>,
+) -> ApiResult {
+    dashboard.authorizer.require_token(&headers)?;
+    ok(&dashboard.crashes.list(service).await?)
 }
 
 /// The response to `GET /canary/SERVICE`.

@@ -12,11 +12,10 @@
 //! On an address that is not loopback, or with an operator's certificate, the server uses TLS. A
 //! worker serves only `/metrics`.
 //!
-//! - `auth` enforces these rules.
+//! - `auth` enforces these rules, and `login` gives a browser the new token after a restart.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`,
 //!   `routes`, `stacks` and `usage` serve data on demand, and `actions` applies changes.
 //! - `metrics` serves Prometheus metrics. It shares `address_use` with `snapshot`.
-//! - [`node_stats`] reads resource usage and reachability from any node.
 
 #![allow(
     clippy::disallowed_methods,
@@ -29,20 +28,19 @@ mod address_use;
 mod assets;
 mod auth;
 mod details;
+mod login;
 mod logs;
 mod metrics;
-pub mod node_stats;
 mod routes;
 mod runs;
 mod snapshot;
 mod stacks;
 mod stream;
+mod updates;
 mod usage;
 
 pub use metrics::{MetricsRecorder, NoticeCounters};
 
-use crate::node_stats::NodeStats;
-use anyhow::Context;
 use auth::Authorizer;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -51,20 +49,24 @@ use axum::http::header::AUTHORIZATION;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use futures_util::FutureExt;
 use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
+use login::Renewal;
 use peer_api::events::EventLog;
 use peer_api::http_server::{self, WriteTimeout};
 use peer_api::request_id;
 use peer_api::server_tls::DashboardTls;
+use peer_identity::random;
 use peer_io_util::conn_limit::ConnectionLimiter;
-use peer_io_util::{accept_loop, task};
+use peer_io_util::{accept_loop, task, web_socket};
 use peer_mesh::DataPlane;
 use peer_model::audit::Actor;
 use peer_operations::agent_handle::{ACTOR, AgentHandle};
+use peer_operations::crashes::CrashService;
 use peer_operations::images::ImageResolver;
 use peer_operations::logs::LogSource;
 use peer_operations::networks::probe::Routers;
+use peer_operations::node_stats::NodeStats;
 use peer_operations::refusals::RefusalService;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -76,6 +78,7 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
 use tracing::Instrument;
 
 /// The default dashboard address. Traffic between agents uses the same port number over UDP.
@@ -130,6 +133,8 @@ pub struct DashboardSources {
     pub events: EventLog,
     /// Reads task logs from any node.
     pub logs: Arc<dyn LogSource>,
+    /// Reads the crashes of a service from all nodes.
+    pub crashes: CrashService,
     /// The local data plane, for its traffic counters.
     pub mesh: Arc<dyn DataPlane>,
     /// Counts what the rules of routes have refused on all nodes.
@@ -149,30 +154,31 @@ struct DashboardState {
     refusals: RefusalService,
     recorder: Arc<MetricsRecorder>,
     logs: Arc<dyn LogSource>,
+    crashes: CrashService,
     node_stats: NodeStats,
     routers: Arc<dyn Routers>,
     images: Arc<ImageResolver>,
     broadcaster: Broadcaster,
     authorizer: Authorizer,
+    renewal: Renewal,
     log_followers: Arc<Semaphore>,
     usage_fetches: Semaphore,
 }
 
-/// Binds `addr` and serves in the background until `stop` is cancelled. Actions require `token`; on
-/// a non-loopback address, reads do too.
+/// Serves in the background until `stop` is cancelled. Actions require a token, which is new at
+/// every start. On a non-loopback address, reads do too. A browser that has `login_key` from an
+/// earlier start gets the token.
 ///
 /// # Errors
-/// Fails if the address cannot be bound.
-pub async fn serve(
-    addr: SocketAddr,
-    token: String,
+/// Fails if the system has no source of random numbers.
+pub fn serve(
+    listener: TcpListener,
+    login_key: String,
     sources: DashboardSources,
     tls: Arc<DashboardTls>,
     stop: CancellationToken,
 ) -> anyhow::Result<DashboardServer> {
-    let listener = TcpListener::bind(addr)
-        .await
-        .with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
+    let token = random::secret()?;
     let addr = listener.local_addr()?;
 
     let DashboardSources {
@@ -181,6 +187,7 @@ pub async fn serve(
         recorder,
         events,
         logs,
+        crashes,
         mesh,
         refusals,
         node_stats,
@@ -201,6 +208,7 @@ pub async fn serve(
         counters,
         recorder,
         logs,
+        crashes,
         mesh,
         refusals,
         node_stats,
@@ -208,6 +216,7 @@ pub async fn serve(
         images,
         broadcaster,
         authorizer,
+        renewal: Renewal::new(login_key, random::secret()?, token.clone()),
         log_followers: Arc::new(Semaphore::new(logs::MAX_FOLLOWERS)),
         usage_fetches: Semaphore::new(usage::MAX_FETCHES),
     });
@@ -239,7 +248,14 @@ fn routes(state: Arc<DashboardState>) -> Router {
         .route("/actions", post(actions::perform))
         .route("/history/{service}", get(actions::history))
         .route("/canary/{service}", get(details::canary))
-        .route("/logs/{service}/follow", get(logs::follow))
+        .route("/login/key", get(login::key))
+        .route("/login", get(login::challenge).post(login::renew))
+        .route("/crashes/{service}", get(details::crashes))
+        .route("/drain-plan/{node}", get(details::drain_plan))
+        .route("/logs/stacks/{name}", get(logs::stack))
+        .route("/logs/services/{service}", get(logs::service))
+        .route("/logs/tasks/{task}", get(logs::task))
+        .route("/usage/stacks/{name}", get(usage::stack))
         .route("/usage/nodes/{node}", get(usage::node))
         .route("/usage/services/{service}", get(usage::service))
         .route("/network/{node}", get(details::network))
@@ -350,12 +366,17 @@ async fn accept_tls(
 }
 
 async fn serve_connection(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: SocketAddr,
     router: Router,
 ) {
     let io = TokioIo::new(WriteTimeout::new(stream));
-    let serving = http_server::builder().serve_connection(io, TowerToHyperService::new(router));
+    let respond = |request| {
+        let responding = router.clone().oneshot(request);
+        responding.map(|Ok(response)| response)
+    };
+    let server = http_server::builder();
+    let serving = web_socket::serve(&server, io, respond);
 
     let actor = Actor {
         client: "dashboard".to_owned(),

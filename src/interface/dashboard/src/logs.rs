@@ -1,24 +1,31 @@
-//! Endpoint for following a service's logs. It requires the token, because logs may contain
-//! secrets.
+//! Endpoints for following and searching the logs of a stack, a service or a task. They require
+//! the token, because logs may contain secrets.
 
 use super::DashboardState;
 use crate::stream::KEEP_ALIVE;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures_util::stream::{self, StreamExt};
 use peer_api::{ApiError, ApiResult};
-use peer_model::ids::ServiceId;
-use peer_operations::logs::{LogItem, LogRequest, LogStream, read_service};
+use peer_model::ids::{PublicId, TaskId};
+use peer_operations::SnapshotScope;
+use peer_operations::logs::{
+    LogItem, LogOrigin, LogPattern, LogReader, LogRequest, LogStream, LogTarget,
+};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// Maximum number of clients that follow logs. Each has a stream from every node of its service.
 pub const MAX_FOLLOWERS: usize = 32;
 /// Number of past lines requested from each container.
 const LINES_PER_CONTAINER: u64 = 50;
+/// Number of past matches requested from each container.
+const MATCHES_PER_CONTAINER: u64 = 500;
 /// Maximum number of lines in an event.
 const MAX_LINES: usize = 200;
 /// Maximum length of a line. Longer lines are truncated.
@@ -63,14 +70,73 @@ impl Rows {
     }
 }
 
-/// Handles `GET /logs/SERVICE/follow`: sends the latest lines and all new ones as server-sent
-/// events, until the service is removed.
-pub async fn follow(
+/// The query of each endpoint.
+#[derive(Deserialize)]
+pub struct LogQuery {
+    /// Selects the lines that contain this text, in upper or lower case.
+    search: Option<String>,
+}
+
+impl LogQuery {
+    fn to_request(&self) -> Result<LogRequest, ApiError> {
+        let pattern = self.search.as_deref().map(LogPattern::containing);
+        let pattern = pattern
+            .transpose()
+            .map_err(|error| ApiError::invalid(error.to_string()))?;
+        let tail = if pattern.is_some() {
+            MATCHES_PER_CONTAINER
+        } else {
+            LINES_PER_CONTAINER
+        };
+
+        Ok(LogRequest {
+            follow: true,
+            tail: Some(tail),
+            pattern,
+            ..LogRequest::all_lines()
+        })
+    }
+}
+
+/// Handles `GET /logs/stacks/NAME`.
+pub async fn stack(
     State(dashboard): State<Arc<DashboardState>>,
     headers: HeaderMap,
-    Path(service): Path<ServiceId>,
+    Path(name): Path<String>,
+    Query(query): Query<LogQuery>,
 ) -> ApiResult {
-    dashboard.authorizer.require_token(&headers)?;
+    follow(&dashboard, &headers, LogTarget::Stack(name), &query).await
+}
+
+/// Handles `GET /logs/services/ID`.
+pub async fn service(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(id): Path<PublicId>,
+    Query(query): Query<LogQuery>,
+) -> ApiResult {
+    follow(&dashboard, &headers, LogTarget::Service(id), &query).await
+}
+
+/// Handles `GET /logs/tasks/ID`.
+pub async fn task(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(id): Path<TaskId>,
+    Query(query): Query<LogQuery>,
+) -> ApiResult {
+    follow(&dashboard, &headers, LogTarget::Task(id), &query).await
+}
+
+/// Sends the latest lines and all new ones as server-sent events, until `target` is removed.
+async fn follow(
+    dashboard: &DashboardState,
+    headers: &HeaderMap,
+    target: LogTarget,
+    query: &LogQuery,
+) -> ApiResult {
+    dashboard.authorizer.require_token(headers)?;
+    let request = query.to_request()?;
 
     let Ok(permit) = dashboard.log_followers.clone().try_acquire_owned() else {
         let text = format!(
@@ -80,23 +146,15 @@ pub async fn follow(
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text));
     };
 
-    let tail = Some(LINES_PER_CONTAINER);
-    let request = LogRequest {
-        tasks: Vec::new(),
-        follow: true,
-        stdout: true,
-        stderr: true,
-        since_ns: 0,
-        until_ns: 0,
-        tail,
-    };
-    let items = read_service(
-        dashboard.agent.clone(),
-        dashboard.logs.clone(),
-        service,
-        request,
-    )
-    .await?;
+    let agent = dashboard.agent.clone();
+    let snapshot = agent.select(SnapshotScope::ALL, target.selection()).await?;
+    if !target.exists_in(&snapshot) {
+        return Err(ApiError::not_found("there are no such logs"));
+    }
+
+    // The reader ends when its receiver is dropped, so nothing needs to cancel it.
+    let reader = LogReader::new(target, request, agent, dashboard.logs.clone());
+    let items = reader.spawn(snapshot, name_node, CancellationToken::new());
 
     // The stream owns the permit, so it is released when the client disconnects.
     let batches = stream::unfold((items, permit), |(mut items, permit)| async {
@@ -108,6 +166,17 @@ pub async fn follow(
     Ok(Sse::new(events)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
         .into_response())
+}
+
+/// Adds the hostname to the reason of an error.
+fn name_node(item: LogItem, origin: &LogOrigin) -> LogItem {
+    match item {
+        LogItem::Error { task, reason } => LogItem::Error {
+            task,
+            reason: format!("node {}: {reason}", origin.hostname),
+        },
+        line => line,
+    }
 }
 
 /// Waits for the next items. Returns `None` when the logs have ended.

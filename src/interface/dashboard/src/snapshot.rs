@@ -6,17 +6,20 @@
 mod entries;
 
 use crate::address_use;
-use crate::node_stats::Usage;
+pub use entries::replicas;
+
 use entries::{cluster, network, node, resource_usage, services_and_tasks, volume};
-use peer_core::view::RunSummary;
+use peer_core::view::{RunSummary, UpdateSummary};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::nodes::Liveness;
 use peer_operations::Snapshot;
+use peer_operations::node_stats::Usage;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
-/// `network/ID`, `volume/NAME`, `service/ID`, `runs/ID` (a service's runs) and `task/ID`.
+/// `network/ID`, `volume/NAME`, `service/ID`, `runs/ID` (a service's runs), `updates/ID`
+/// and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct DashboardSnapshot(pub BTreeMap<String, Value>);
 
@@ -56,6 +59,15 @@ impl DashboardSnapshot {
     /// Adds the schedule, the hook and the recent runs of each service that has any.
     pub fn add_runs(&mut self, summaries: &[RunSummary]) {
         self.0.extend(summaries.iter().map(crate::runs::entry));
+    }
+
+    /// Adds the last update and the rollback target of each service that has an entry.
+    pub fn add_updates(&mut self, summaries: &[UpdateSummary]) {
+        for summary in summaries {
+            if self.0.contains_key(&format!("service/{}", summary.service)) {
+                self.0.extend([crate::updates::entry(summary)]);
+            }
+        }
     }
 
     /// Builds the entries of the `changed` tasks and their services. A task that is not in

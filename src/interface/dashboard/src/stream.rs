@@ -7,7 +7,6 @@
 
 use super::DashboardState;
 use super::snapshot::DashboardSnapshot;
-use crate::node_stats::{NodeStats, Usage};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
@@ -17,12 +16,13 @@ use peer_api::events::{EventBatch, EventLog};
 use peer_api::{ApiError, ApiResult};
 use peer_core::io::RequestError;
 use peer_core::permissions::Territory;
-use peer_core::view::RunSummary;
+use peer_core::view::{RunSummary, UpdateSummary};
 use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::nodes::Liveness;
 use peer_model::trust::grant::Grant;
 use peer_operations::agent_handle::{AgentHandle, current_grant};
+use peer_operations::node_stats::{NodeStats, Usage};
 use peer_operations::{Selection, Snapshot, SnapshotScope};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,8 +92,11 @@ struct CoreChanges {
 enum ChangeExtent {
     /// Only these tasks have changed. The snapshot has only them and their services.
     Tasks(BTreeSet<TaskId>),
-    /// The snapshot is complete. It comes with the runs of all services.
-    Everything { runs: Vec<RunSummary> },
+    /// The snapshot is complete. It comes with the runs and the updates of all services.
+    Everything {
+        runs: Vec<RunSummary>,
+        updates: Vec<UpdateSummary>,
+    },
 }
 
 impl CoreChanges {
@@ -109,15 +112,17 @@ impl CoreChanges {
         let Some(tasks) = last.and_then(|last| core.query().tasks_changed_since(last)) else {
             let snapshot = Snapshot::capture(core, SnapshotScope::STATUS);
             let runs = core.query().run_summaries();
+            let updates = core.query().update_summaries();
             return Some(Self {
                 change_count,
-                extent: ChangeExtent::Everything { runs },
+                extent: ChangeExtent::Everything { runs, updates },
                 snapshot,
             });
         };
 
         let scope = SnapshotScope {
             tasks: true,
+            nodes: true,
             ..SnapshotScope::SERVICES
         };
         let snapshot = Snapshot::capture_selection(core, scope, Selection::Tasks(tasks.clone()));
@@ -131,7 +136,7 @@ impl CoreChanges {
     /// Removes what the client of `territory` may not see.
     fn restrict(&mut self, territory: &Territory) {
         self.snapshot.restrict(territory);
-        if let ChangeExtent::Everything { runs } = &mut self.extent {
+        if let ChangeExtent::Everything { runs, .. } = &mut self.extent {
             runs.retain(|summary| territory.sees_service(&summary.name));
         }
     }
@@ -252,9 +257,10 @@ impl Broadcaster {
                 let update = DashboardSnapshot::of_tasks(&tasks, &changes.snapshot);
                 state.snapshot.apply(update)
             }
-            ChangeExtent::Everything { runs } => {
+            ChangeExtent::Everything { runs, updates } => {
                 let mut current = DashboardSnapshot::build(&changes.snapshot, &self.usage.lock());
                 current.add_runs(&runs);
+                current.add_updates(&updates);
 
                 let delta = current.diff(&state.snapshot);
                 state.polls = 0;

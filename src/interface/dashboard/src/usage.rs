@@ -1,10 +1,10 @@
-//! Endpoints for the last hour of CPU and memory usage of a node or a service.
+//! Endpoints for the last hour of CPU and memory usage of a node or a service, and for the
+//! current usage of a stack.
 //!
 //! Each node stores only its own history, so a request collects it from the nodes. The number of
 //! nodes, the concurrency and the time are limited. The response lists the nodes that are missing.
 
 use super::DashboardState;
-use crate::node_stats::{INTERVAL, UsageHistory};
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use peer_core::view::NodeView;
 use peer_model::ids::{NodeId, PublicId, ServiceId};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::nodes::Liveness;
+use peer_operations::node_stats::{INTERVAL, UsageHistory};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const MAX_NODES: usize = 500;
 /// Timeout for collecting one history.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The response of both endpoints. `at`, `cpu` and `memory` have the same length.
+/// The history of a node or a service. `at`, `cpu` and `memory` have the same length.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsageChart {
@@ -98,6 +99,18 @@ pub async fn service(
     };
 
     ok(&collect(&dashboard, &nodes, Some(id)).await)
+}
+
+/// Handles `GET /usage/stacks/NAME`.
+pub async fn stack(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(name): Path<String>,
+) -> ApiResult {
+    dashboard.authorizer.authorize_read(&headers)?;
+
+    let _permit = dashboard.usage_fetches.acquire().await;
+    ok(&dashboard.node_stats.of_stack(&name).await?)
 }
 
 /// Returns the nodes that may have run a task of `service` in the last hour.

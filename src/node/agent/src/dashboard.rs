@@ -1,19 +1,21 @@
 //! Startup of the dashboard's server.
 //!
 //! If no address is configured, the chosen one is saved, so that open browser tabs find the agent
-//! after a restart. The token is new at every start: while the agent is down, any local process can
-//! bind the port and capture the token from an open tab.
+//! after a restart. The key with which they renew their login is saved too.
 
 use crate::{AgentConfig, DashboardChoice, api_tls};
+use anyhow::Context;
 use peer_api::Dashboard;
 use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
+use peer_identity::data_dir::DASHBOARD_KEY;
 use peer_identity::{DataDir, random};
 use peer_io_util::task;
 use peer_operations::agent_handle::AgentHandle;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// The file in the data directory that holds the address that was chosen last.
@@ -34,7 +36,13 @@ pub(super) async fn serve(
         DashboardChoice::On(addr) => addr,
     };
 
-    let token = random::secret()?;
+    let listener = if config.dashboard == DashboardChoice::Default {
+        bind_default(addr, dir).await?
+    } else {
+        bind(addr).await?
+    };
+    let login_key = login_key(listener.local_addr()?, dir)?;
+
     let names = api_tls::server_names(config, advertised, addr);
     let files = config.dashboard_certificate.clone();
     let tls = Arc::new(DashboardTls::new(
@@ -49,36 +57,49 @@ pub(super) async fn serve(
             .run_until_cancelled_owned(tls.clone().follow_files()),
     );
 
-    let serve_on = |addr| {
-        peer_dashboard::serve(
-            addr,
-            token.clone(),
-            sources.clone(),
-            tls.clone(),
-            stop.clone(),
-        )
-    };
+    peer_dashboard::serve(listener, login_key, sources, tls, stop).map(Some)
+}
 
-    if config.dashboard != DashboardChoice::Default {
-        return serve_on(addr).await.map(Some);
-    }
+async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(addr)
+        .await
+        .with_context(|| format!("--dashboard {addr}: cannot listen on this address"))
+}
 
-    // Try the saved port, then the default port, and then any free port.
+/// Tries the saved port, then the port of `addr`, and then any free port.
+async fn bind_default(addr: SocketAddr, dir: &DataDir) -> anyhow::Result<TcpListener> {
     let saved = read_saved_addr(dir)?.filter(|saved| saved.ip() == addr.ip());
-    let mut served = serve_on(saved.unwrap_or(addr)).await;
+    let mut bound = bind(saved.unwrap_or(addr)).await;
     for fallback in [addr, SocketAddr::new(addr.ip(), 0)] {
-        if served.is_err() {
-            served = serve_on(fallback).await;
+        if bound.is_err() {
+            bound = bind(fallback).await;
         }
     }
-    let dashboard = served?;
 
-    if let Err(error) = dir.write_private(ADDR_FILE, dashboard.addr.to_string().as_bytes()) {
+    let listener = bound?;
+    if let Err(error) = dir.write_private(ADDR_FILE, listener.local_addr()?.to_string().as_bytes())
+    {
         tracing::warn!(
             "cannot save the dashboard address, so it may change at the next start: {error}"
         );
     }
-    Ok(Some(dashboard))
+    Ok(listener)
+}
+
+/// Returns the login key for `addr`. Another address gets a new key, because the process that now
+/// has the old address could pass the challenge on to an open tab.
+fn login_key(addr: SocketAddr, dir: &DataDir) -> anyhow::Result<String> {
+    let saved = dir.read_private(DASHBOARD_KEY)?.unwrap_or_default();
+    let saved = String::from_utf8_lossy(&saved);
+    if let Some(key) = saved.strip_suffix(&format!(" {addr}")) {
+        return Ok(key.to_owned());
+    }
+
+    let key = random::secret()?;
+    if let Err(error) = dir.write_private(DASHBOARD_KEY, format!("{key} {addr}").as_bytes()) {
+        tracing::warn!("cannot save the dashboard's key, so a restart ends its logins: {error}");
+    }
+    Ok(key)
 }
 
 /// Returns the dashboard for the API. Its link has the node's current address.

@@ -43,7 +43,15 @@ const REMOVAL_MARKER: &str = "forgetting";
 /// While it exists without an identity, the directory cannot be used to create or join a cluster.
 const LEFT: &str = "left-cluster";
 /// The files that belong to a membership, except for [`IDENTITY`].
-const MEMBER_FILES: [&str; 6] = [NODE_KEYS, STATE, BOOTSTRAP, RESTORED_FROM, ADDR, MEMBER];
+const MEMBER_FILES: [&str; 7] = [
+    NODE_KEYS,
+    STATE,
+    BOOTSTRAP,
+    RESTORED_FROM,
+    ADDR,
+    MEMBER,
+    DASHBOARD_KEY,
+];
 /// The agent's bootstrap file. Removed with the identity.
 pub const BOOTSTRAP: &str = "first.bin";
 /// The path of the backup from which this node created its cluster. Removed with the identity.
@@ -52,6 +60,10 @@ pub const RESTORED_FROM: &str = "restored-from";
 pub const ADDR: &str = "addr";
 /// The settings from `docker swarm init` or `join`. Removed with the identity.
 pub const MEMBER: &str = "member.json";
+/// The key with which a browser renews its login. Removed with the identity.
+pub const DASHBOARD_KEY: &str = "dashboard-key";
+/// The directory with the crashes of this node's tasks. Removed with the identity.
+pub const CRASHES: &str = "crashes";
 
 const VERSION: u64 = 2;
 /// Size limit for reads. Even the largest file, which lists the members, is far smaller.
@@ -243,7 +255,11 @@ impl DataDir {
             self.remove_private(name)?;
             self.remove_private(&format!("{name}.new"))?;
         }
-        Ok(())
+
+        match fs::remove_dir_all(self.path.join(CRASHES)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.io(CRASHES, error)),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the directory's path.

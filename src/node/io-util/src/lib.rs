@@ -28,3 +28,4 @@ pub mod log_throttle;
 pub mod problems;
 pub mod task;
 pub mod tls;
+pub mod web_socket;

@@ -9,6 +9,9 @@
 //! - [`deletion`] deletes this node's copies of removed volumes and images.
 //! - [`containers`] connects to the container of any task, and to its ports.
 //! - [`logs`] reads and merges the logs of tasks.
+//! - [`crashes`] records the crashes of this node's tasks, and lists those of all nodes.
+//! - [`node_stats`] reads resource usage and reachability from any node.
+//! - [`drain`] predicts what a drain does to each task.
 //! - [`networks`] probes the paths between nodes.
 //! - [`doctor`] checks the machines and the cluster.
 //!
@@ -17,7 +20,8 @@
 //! [`engine_proxy`] sends HTTP requests to a Docker Engine.
 //!
 //! Imports go in one direction: `doctor` uses `volumes` and `networks`, `backups` uses
-//! `volumes` and `containers`, and `deletion` uses `volumes`. No other feature uses another.
+//! `volumes` and `containers`, and `deletion` and `drain` use `volumes`. No other feature uses
+//! another.
 
 #![allow(
     clippy::disallowed_methods,
@@ -29,13 +33,17 @@ pub mod agent_handle;
 pub mod attempts;
 pub mod backups;
 pub mod containers;
+pub mod crashes;
 pub mod deletion;
 pub mod doctor;
+pub mod drain;
 pub mod engine_proxy;
 mod error;
+mod fan_out;
 pub mod images;
 pub mod logs;
 pub mod networks;
+pub mod node_stats;
 pub mod refusals;
 mod snapshot;
 pub mod subscription;

@@ -64,10 +64,14 @@ pub enum StreamKind {
     Forward = 13,
     /// The number of requests that the rules of routes have refused on the server.
     Refusals = 14,
+    /// The lines of the server's tasks that match a pattern.
+    LogSearch = 15,
+    /// The recent crashes of a service on the server.
+    Crashes = 16,
 }
 
 impl StreamKind {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 16] = [
         Self::MeshConnection,
         Self::Logs,
         Self::MeshRequests,
@@ -82,6 +86,8 @@ impl StreamKind {
         Self::EdgeRelay,
         Self::Forward,
         Self::Refusals,
+        Self::LogSearch,
+        Self::Crashes,
     ];
 
     fn from_byte(byte: u8) -> Option<Self> {
@@ -105,6 +111,8 @@ impl StreamKind {
             | Self::Containers
             | Self::Doctor
             | Self::Refusals
+            | Self::LogSearch
+            | Self::Crashes
             | Self::Forward => false,
         }
     }

@@ -27,6 +27,8 @@ pub struct CanaryStatus {
     pub verdict: String,
     /// One sentence that explains the verdict with its numbers.
     pub summary: String,
+    /// The percentages of the steps that had enough traffic for the analysis.
+    pub analyzed_percents: Vec<u8>,
     /// The stable revision's traffic on which the verdict is based.
     pub stable: RevisionTraffic,
     /// The new revision's traffic on which the verdict is based.

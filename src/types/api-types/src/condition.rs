@@ -367,6 +367,10 @@ string_enum! {
         /// ends once the task has run for twice the time between its last two exits, but for
         /// `failures::MIN_STABLE_RUN` to `failures::MAX_STABLE_RUN`. Severity: error.
         CrashLoop = "crash-loop",
+        /// The kernel has killed a task for lack of memory in the last
+        /// `crashes::MEMORY_REPORT_TIME`. It ends earlier if the service's memory limit changes.
+        /// Severity: warning.
+        OutOfMemory = "out-of-memory",
         /// A slot has no ready task. It is a warning during a download or the copy of a volume,
         /// while the slot waits for a hook or a command, and for a global service that no node
         /// satisfies. Severity: error or warning.

@@ -169,3 +169,6 @@ impl TaskState {
         self.rank() > Self::Running.rank()
     }
 }
+
+/// The key in the details of a log line that comes from the agent, and reports missing lines.
+pub const INCOMPLETE_LOG_DETAIL: &str = "peer.incomplete";

@@ -21,9 +21,10 @@ pub const DISK_FAILING: &str = "PeerDiskFailing";
 pub const NODE_DOWN: &str = "PeerNodeDown";
 
 /// The warnings that are alerts. The others are advice, or describe work that ends by itself.
-const ALERTING_WARNINGS: [ConditionKind; 11] = [
+const ALERTING_WARNINGS: [ConditionKind; 12] = [
     ConditionKind::NoLeader,
     ConditionKind::DataDiskLow,
+    ConditionKind::OutOfMemory,
     ConditionKind::RolledBack,
     ConditionKind::ReleaseIncomplete,
     ConditionKind::RunsMissed,

@@ -109,6 +109,7 @@ impl Query<'_> {
                 .unwrap_or_default(),
             verdict: verdict.to_owned(),
             summary,
+            analyzed_percents: report.analyzed_percents.iter().copied().collect(),
             stable: traffic(&report.stable_counts),
             canary: traffic(&report.canary_counts),
             samples: Vec::new(),

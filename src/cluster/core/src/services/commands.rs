@@ -32,6 +32,8 @@ mod references;
 mod revisions;
 mod update;
 
+pub(super) use revisions::stable_revision;
+
 use crate::backups::conditions::ineffective_backup_labels;
 use crate::cluster::{Changes, ClusterState, Members, SpecCache};
 use crate::command::definition::{Definition, QueueSubject, ReplyKind};

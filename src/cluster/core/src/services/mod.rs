@@ -6,3 +6,5 @@ pub(crate) mod migration;
 pub(crate) mod progress;
 pub(crate) mod queries;
 pub(crate) mod rollback;
+mod state;
+pub(crate) mod updates;

@@ -6,7 +6,7 @@
 //! A service's record names its `current` revision and the `previous` one, which is the default
 //! target of a rollback. [`super::commands`] defines *revision*, *stable*, *hook* and *dynamic*.
 
-use super::commands::{ServiceValidator, queue_subject, write_service};
+use super::commands::{ServiceValidator, queue_subject, stable_revision, write_service};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::AuditDraft;
 use crate::command::definition::{Definition, ReplyKind};
@@ -26,6 +26,7 @@ use peer_model::spec::ServiceSpec;
 use peer_model::time::Now;
 use peer_model::trust::access::ClientRole;
 use peer_orchestrator::RollbackRequest;
+use peer_store::Store;
 use std::sync::Arc;
 
 /// The action of a rollback in the audit log.
@@ -97,9 +98,7 @@ impl<'a> ServiceValidator<'a> {
     ) -> Result<ValidatedWrite, RequestError> {
         let old = self.find_unowned(id, version)?;
 
-        // During a canary release, the default target is the stable revision.
-        let previous = self.stable_revision(&old).or(old.previous);
-        let Some(target) = to.or(previous.filter(|previous| *previous != old.current)) else {
+        let Some(target) = to.or(default_target(&old, self.store)) else {
             return Err(no_previous_spec(&old));
         };
 
@@ -212,6 +211,13 @@ impl<'a> ServiceValidator<'a> {
 
         self.specs.get(revision).map(Arc::as_ref)
     }
+}
+
+/// Returns the revision to which a manual rollback returns if it names none. During a canary
+/// release, that is the stable revision.
+pub(super) fn default_target(service: &Service, store: &Store) -> Option<RevisionId> {
+    let previous = stable_revision(service, store).or(service.previous);
+    previous.filter(|previous| *previous != service.current)
 }
 
 fn no_previous_spec(service: &Service) -> RequestError {

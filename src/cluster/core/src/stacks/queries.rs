@@ -12,8 +12,8 @@ use crate::io::{RequestError, StackError};
 use crate::query::Query;
 use peer_api_types::{
     ChangeAction, Manifest, ReleaseCause, ReleaseChange, ReleaseFailure, ReleaseService,
-    ReleaseState, ReleaseStatus, ReleaseSummary, ResourceKind, ServiceStep, StackState,
-    StackStatus, StackVariables, VerdictState,
+    ReleaseState, ReleaseStatus, ReleaseSummary, ResourceKind, ServiceState, ServiceStep,
+    StackState, StackStatus, StackVariables, VerdictState,
 };
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::stacks::{Cause, Change, Failure, Outcome, Phase, Release, Step, StepState, Verb};
@@ -54,6 +54,11 @@ impl Query<'_> {
         let history = History::of(name, store);
 
         let is_running = |deployed: &Deployed<'_>| {
+            if deployed.spec.schedule.is_some() {
+                let view = self.service(deployed.service.id);
+                return view.is_none_or(|view| view.state() != ServiceState::Failed);
+            }
+
             self.service_progress(deployed.service).tasks.state == VerdictState::Converged
         };
         let state = if history.is_busy() {

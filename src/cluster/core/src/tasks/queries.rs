@@ -10,9 +10,25 @@ use peer_model::engine::OpId;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId};
 use peer_model::services::Service;
+use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The container of a task that has a process.
+#[derive(Debug, Clone)]
+pub struct RunningContainer {
+    /// The id of the task's service.
+    pub service: PublicId,
+    /// The name of that service.
+    pub service_name: String,
+    /// The engine's id of the container.
+    pub id: String,
+    /// The id of its main process.
+    pub pid: i64,
+    /// The task's spec, if its record is available.
+    pub spec: Option<Arc<ServiceSpec>>,
+}
 
 /// The part of a [`TaskView`] that all tasks of one revision share.
 #[derive(Clone)]
@@ -43,9 +59,8 @@ impl<'a> Query<'a> {
         self.cluster.store.tasks_on(node).map(|task| task.id)
     }
 
-    /// Returns the service, the container id and the main process of each task that has a process
-    /// on a node.
-    pub fn running_containers(&self, node: NodeId) -> Vec<(PublicId, String, i64)> {
+    /// Returns the container of each task that has a process on a node.
+    pub fn running_containers(&self, node: NodeId) -> Vec<RunningContainer> {
         let store = &self.cluster.store;
         let mut containers = Vec::new();
         for task in store.tasks_on(node) {
@@ -54,7 +69,15 @@ impl<'a> Query<'a> {
                 && let Some(container_id) = &status.container_id
                 && let Some(pid) = status.pid
             {
-                containers.push((store.public_service_id(task), container_id.clone(), pid));
+                let specs = &self.cluster.specs;
+                let name = specs.service_name(task.service, task.revision, store);
+                containers.push(RunningContainer {
+                    service: store.public_service_id(task),
+                    service_name: name.unwrap_or_default().to_owned(),
+                    id: container_id.clone(),
+                    pid,
+                    spec: specs.get(task.revision).cloned(),
+                });
             }
         }
         containers

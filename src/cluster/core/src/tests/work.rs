@@ -42,6 +42,7 @@ fn describe(kind: WorkKind, query: Query<'_>) -> String {
         WorkKind::Alerts => format!("{:?}", query.receivers()),
         WorkKind::Deletions => format!("{:?}", query.assigned_deletions()),
         WorkKind::ApiPort => format!("{:?}", query.api_port()),
+        WorkKind::Crashes => format!("{:?}", query.local_crashes()),
         WorkKind::Standbys => format!("{:?}", query.standby_work()),
         WorkKind::SpareImages => {
             format!("{:?} {}", query.spare_images(), query.has_disk_pressure())
@@ -78,6 +79,6 @@ fn many_changes_announce_only_their_kind_once() {
 
     assert_eq!(
         node.changed_work,
-        [WorkKind::SpareImages, WorkKind::Standbys]
+        [WorkKind::SpareImages, WorkKind::Standbys, WorkKind::Crashes]
     );
 }

@@ -28,7 +28,8 @@ fn dashboard(api: &Api) -> Result<&Dashboard, ApiError> {
 /// Passes a request to the dashboard's route with the segments `path`.
 pub async fn serve(api: &Api, path: &[&str], mut request: HttpRequest) -> ApiResult {
     let segments = Vec::from_iter(path.iter().map(|segment| percent_encode(segment)));
-    let uri = format!("/{}", segments.join("/")).parse();
+    let query = request.uri().query().unwrap_or_default();
+    let uri = format!("/{}?{query}", segments.join("/")).parse();
     *request.uri_mut() = uri.map_err(|_| ApiError::invalid("invalid request path"))?;
 
     let Ok(response) = dashboard(api)?.routes.clone().oneshot(request).await;

@@ -1,4 +1,4 @@
-//! Handlers for `/services/ID/logs` and `/tasks/ID/logs`.
+//! Handlers for the logs of a stack, a service or a task.
 //!
 //! Log lines from all nodes are merged into Docker's multiplexed stream. An unreachable node
 //! produces one error line and does not affect the other nodes' lines.
@@ -12,9 +12,14 @@ use axum::body::{Body, Bytes};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
-use peer_model::ids::{NodeId, PublicId};
+use peer_api_types::INCOMPLETE_LOG_DETAIL;
+use peer_core::io::{RequestError, StackError};
+use peer_model::problem::printable;
 use peer_operations::engine_proxy::ApiVersion;
-use peer_operations::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget, now_ns};
+use peer_operations::logs::{
+    LogItem, LogLine, LogOrigin, LogPattern, LogReader, LogRequest, LogTarget, MAX_FILTERED_TAIL,
+    now_ns,
+};
 use peer_operations::{Selection, Snapshot, SnapshotScope};
 use tokio::sync::mpsc;
 
@@ -23,6 +28,24 @@ const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion {
     major: 1,
     minor: 42,
 };
+
+/// The most lines in one chunk of the response.
+const MAX_LINES_PER_CHUNK: usize = 64;
+
+/// Handles `GET /peer/stacks/NAME/logs`. The lines are framed even if their task has a TTY.
+pub async fn stack_logs(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
+    let target = LogTarget::Stack(name.to_owned());
+    let snapshot = api
+        .agent
+        .select(SnapshotScope::ALL, target.selection())
+        .await?;
+    if !target.exists_in(&snapshot) {
+        return Err(RequestError::from(StackError::NoStack(name.to_owned())).into());
+    }
+
+    let tty = false;
+    stream_logs(api, target, snapshot, tty, call)
+}
 
 /// Handles `GET /services/ID/logs`.
 pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
@@ -75,14 +98,15 @@ fn stream_logs(
     );
     let receiver = reader.spawn(
         snapshot,
-        move |item, node, service| params.frame(item, node, service),
+        move |item, origin| params.frame(item, origin),
         api.stop.clone(),
     );
 
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
-            let frame = receiver.recv().await?;
-            Some((Ok::<_, !>(Bytes::from(frame)), receiver))
+            let mut frames = Vec::new();
+            let count = receiver.recv_many(&mut frames, MAX_LINES_PER_CHUNK).await;
+            (count > 0).then(|| (Ok::<_, !>(Bytes::from(frames.concat())), receiver))
         });
     let mut response = Response::new(Body::from_stream(body));
 
@@ -127,7 +151,17 @@ impl LogParams {
             })?,
             until_ns: parse_timestamp(query, "until")?,
             tail: parse_tail(query)?,
+            pattern: query
+                .text("grep")
+                .map(LogPattern::new)
+                .transpose()
+                .map_err(|error| ApiError::invalid(format!("invalid grep: {error}")))?,
         };
+        if request.filtered_tail() > Some(MAX_FILTERED_TAIL) {
+            return Err(ApiError::invalid(format!(
+                "with grep or until, tail can be at most {MAX_FILTERED_TAIL}: omit it for all lines"
+            )));
+        }
 
         if !request.stdout && !request.stderr {
             return Err(invalid_parameter(
@@ -144,7 +178,13 @@ impl LogParams {
     }
 
     /// Encodes an item for the client.
-    fn frame(&self, item: LogItem, node: NodeId, service: PublicId) -> Vec<u8> {
+    fn frame(&self, item: LogItem, origin: &LogOrigin) -> Vec<u8> {
+        let LogOrigin {
+            node,
+            hostname,
+            service,
+        } = origin;
+        let is_error = matches!(item, LogItem::Error { .. });
         let LogLine {
             task,
             stderr,
@@ -156,8 +196,12 @@ impl LogParams {
                 task,
                 stderr: true,
                 at_ns: now_ns(),
-                text: format!("peer: logs from node {node} are incomplete: {reason}\n")
-                    .into_bytes(),
+                text: format!(
+                    "peer: logs from node {} are incomplete: {}\n",
+                    printable(hostname),
+                    printable(&reason)
+                )
+                .into_bytes(),
             },
         };
 
@@ -168,6 +212,10 @@ impl LogParams {
         }
         // The client prints TTY output as it is and would not strip the details.
         if self.details && !self.tty {
+            if is_error {
+                message.extend_from_slice(format!("{INCOMPLETE_LOG_DETAIL}=true,").as_bytes());
+            }
+
             let details = format!(
                 "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},\
                  com.docker.swarm.task.id={task} \

@@ -7,6 +7,7 @@ pub mod backups;
 pub mod canary;
 pub mod cluster;
 pub mod cluster_backup;
+pub mod crashes;
 pub mod dashboard;
 pub mod doctor;
 pub mod engine;

@@ -183,3 +183,10 @@ fn removal_error(id: NodeId, error: RequestError) -> ApiError {
         other => other.into(),
     }
 }
+
+/// Handles `GET /peer/nodes/ID/drain-plan`.
+pub async fn plan_drain(api: &Api, reference: &str) -> ApiResult {
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
+    let node = lookup::node(&snapshot, reference)?.id;
+    response::ok(&peer_operations::drain::plan(&snapshot, node))
+}

@@ -50,6 +50,7 @@ pub fn service(
         peer_run_state: view.current_run.as_ref().map(|run| run.state().clone()),
         peer_awaited_step: view.awaited_step.clone(),
         peer_progress: with_status.then(|| view.progress.clone()),
+        peer_state: with_status.then(|| view.state()),
         peer_canary: view.canary.clone(),
         ..Service::default()
     }

@@ -18,9 +18,9 @@ use crate::handlers::networks::{cluster_network, standalone};
 use crate::handlers::services::{history, rebalance};
 use crate::handlers::trust::{autolock, clients, identity, tokens};
 use crate::handlers::{
-    alerts, audit, backups, canary, cluster, cluster_backup, dashboard, doctor, engine, events,
-    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings, stacks,
-    swarm, system, tasks, volumes,
+    alerts, audit, backups, canary, cluster, cluster_backup, crashes, dashboard, doctor, engine,
+    events, https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings,
+    stacks, swarm, system, tasks, volumes,
 };
 use peer_model::networks::INGRESS_NETWORK;
 use peer_model::secrets::ObjectKind;
@@ -76,6 +76,8 @@ routes! {
         => Parsed(|api, _| nodes::inspect(api, node));
     ("POST", ["nodes", node, "update"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| nodes::update(api, node, call));
+    ("GET", ["peer", "nodes", node, "drain-plan"]): Admin, Read, Cluster
+        => Parsed(|api, _| nodes::plan_drain(api, node));
     ("DELETE", ["nodes", node]): Admin, Command(updated), Cluster
         => Parsed(|api, call| nodes::remove(api, node, call));
 
@@ -122,8 +124,17 @@ routes! {
         => Raw(|api, request| dashboard::serve(api, &[path], request));
     ("POST", ["peer", "ui", path @ "actions"]): Deploy(Filtered), Local, Cluster
         => Raw(|api, request| dashboard::serve(api, &[path], request));
-    ("GET", ["peer", "ui", "logs", id, "follow"]): Debug(Filtered), Local, Cluster
-        => Raw(|api, request| dashboard::serve_service(api, id, &["logs", id, "follow"], request));
+    ("GET", ["peer", "ui", "logs", "stacks", stack]): Debug(Stack), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["logs", "stacks", stack], request));
+    ("GET", ["peer", "ui", "logs", kind @ ("services" | "tasks"), id]):
+        Debug(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["logs", kind, id], request));
+    ("GET", ["peer", "ui", "crashes", id]): Debug(Filtered), Local, Cluster
+        => Raw(|api, request| dashboard::serve_service(api, id, &["crashes", id], request));
+    ("GET", ["peer", "ui", "drain-plan", id]): Admin, Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["drain-plan", id], request));
+    ("GET", ["peer", "ui", "usage", "stacks", stack]): Watch(Stack), Local, Cluster
+        => Raw(|api, request| dashboard::serve(api, &["usage", "stacks", stack], request));
     ("GET", ["peer", "ui", page @ ("history" | "canary"), id]): Read(Filtered), Local, Cluster
         => Raw(|api, request| dashboard::serve_service(api, id, &[page, id], request));
     ("GET", ["peer", "ui", "usage", "services", id]): Watch(Filtered), Local, Cluster
@@ -162,6 +173,13 @@ routes! {
         => Parsed(|api, call| logs::service_logs(api, service, call));
     ("GET", ["tasks", task, "logs"]): Debug(Filtered), Local, Cluster
         => Parsed(|api, call| logs::task_logs(api, task, call));
+    // An agent that cannot search would ignore `grep`, but lacks these two routes.
+    ("GET", ["peer", "services", service, "logs"]): Debug(Filtered), Local, Cluster
+        => Parsed(|api, call| logs::service_logs(api, service, call));
+    ("GET", ["peer", "tasks", task, "logs"]): Debug(Filtered), Local, Cluster
+        => Parsed(|api, call| logs::task_logs(api, task, call));
+    ("GET", ["peer", "services", service, "crashes"]): Debug(Filtered), Local, Cluster
+        => Parsed(|api, _| crashes::list(api, service));
     ("GET", ["tasks"]): Read(Filtered), Read, Cluster
         => Parsed(|api, call| tasks::list(api, call));
     ("GET", ["tasks", task]): Read(Filtered), Read, Cluster
@@ -193,6 +211,10 @@ routes! {
         => Parsed(|api, call| stacks::undo(api, stack, call));
     ("POST", ["peer", "stacks", stack, "cancel"]): Deploy(Stack), Command(no_content), Cluster
         => Parsed(|api, call| stacks::cancel(api, stack, call));
+    ("GET", ["peer", "stacks", stack, "logs"]): Debug(Stack), Local, Cluster
+        => Parsed(|api, call| logs::stack_logs(api, stack, call));
+    ("GET", ["peer", "stacks", stack, "stats"]): Watch(Stack), Local, Cluster
+        => Parsed(|api, _| stacks::stats(api, stack));
     ("GET", ["peer", "stacks", stack, "releases"]): Read(Stack), Read, Cluster
         => Parsed(|api, _| stacks::history(api, stack));
     ("GET", ["peer", "stacks", stack, "releases", number]): Read(Stack), Read, Cluster

@@ -223,6 +223,8 @@ impl Server {
             mesh_description: "userspace".to_owned(),
             bridges,
             refusals: None,
+            crashes: None,
+            node_stats: None,
         };
         let bound = socket::bind(&config.socket).await.unwrap();
         let api = Api::for_agent(&config, agent, deps, stop.clone());

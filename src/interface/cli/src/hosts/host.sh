@@ -1,5 +1,6 @@
 # shellcheck shell=sh
-# The remote half of `peer node add` and `peer cluster upgrade`. It runs as root.
+# The remote half of `peer node add`, `peer cluster upgrade` and `peer cluster reboot`. It runs as
+# root.
 #
 # The CLI sends one command per line on standard input, and waits for its result. When the input
 # ends for any reason, the script undoes the changes that were not committed. The host therefore
@@ -16,6 +17,7 @@ work=/var/lib/peer-install
 # Exists if an upgrade has replaced the binary, but was neither committed nor undone.
 unfinished=/var/lib/peer-install.unfinished
 data=/var/lib/peer
+reboot_secret=/var/lib/peer-install.reboot
 drop_in=/run/systemd/system/peer.service.d/node-add.conf
 # SELinux may not let systemd read a file in $work.
 start_options=${drop_in%.conf}.env
@@ -261,6 +263,78 @@ undo_upgrade() {
     done
 }
 
+# Steps of `peer cluster reboot`
+
+boot_id() { cat /proc/sys/kernel/random/boot_id; }
+
+check_can_reboot() {
+    [ "$(unit MainPID)" != 0 ] || fail "the agent does not run as the systemd unit peer.service"
+    systemctl --quiet is-enabled peer.service ||
+        fail "the agent would not start after a reboot: run systemctl enable peer"
+    ! systemctl --quiet is-active peer-reboot-command.service ||
+        fail "the command of an earlier peer cluster reboot is still running: wait until it ends"
+}
+
+# Starts the uploaded command as a unit, so that a lost connection does not interrupt an installation.
+start_command() {
+    : >"$work/output"
+    printf 'sh %s/command >%s/output 2>&1\necho $? >%s/status\n' "$work" "$work" "$work" >"$work/run"
+    systemd-run --quiet --collect --unit peer-reboot-command --uid 0 --property KillMode=process sh "$work/run"
+}
+
+# Prints the command's exit status or "running", and then up to 200 lines of its output, from the line
+# $1 on. Each has a prefix, so that empty ones count.
+command_output() {
+    if systemctl --quiet is-active peer-reboot-command.service; then
+        echo running
+        complete=$(wc -l <"$work/output")
+    else
+        cat "$work/status" 2>/dev/null || echo unknown
+        complete=$(($(wc -l <"$work/output") + 1))
+    fi
+
+    head -n "$complete" "$work/output" | tail -n "+$1" | head -n 200 | cut -b -1000 | sed 's/^/|/'
+}
+
+# Reboots after the reply. The secret $1 lets the CLI recognize the host while its agent is locked.
+start_reboot() {
+    (umask 077 && printf '%s\n' "$1" >"$reboot_secret")
+    sync "$reboot_secret"
+    systemd-run --quiet --collect --on-active=2 --timer-property AccuracySec=100ms systemctl reboot
+}
+
+# Prints that secret and deletes it.
+take_reboot_secret() {
+    cat "$reboot_secret"
+    rm "$reboot_secret"
+}
+
+# Lets `probe` watch the agent that systemd has started. Prints nothing until it has.
+adopt_agent() {
+    date +%s >"$work/start-time"
+    unit MainPID >"$work/pid"
+    [ "$(cat "$work/pid")" = 0 ] || echo started
+}
+
+# Makes this host finish the reboot of the cluster after its own, which ends the CLI that runs on it.
+finish_after_boot() {
+    cat >/etc/systemd/system/peer-reboot-finish.service <<END
+[Unit]
+Description=Finish peer cluster reboot
+After=peer.service
+
+[Service]
+Type=exec
+ExecStart=$(unit_binary) -H unix:///run/peer/peer.sock cluster reboot --finish
+ExecStopPost=systemctl disable peer-reboot-finish.service
+ExecStopPost=rm -f /etc/systemd/system/peer-reboot-finish.service $reboot_secret
+
+[Install]
+WantedBy=multi-user.target
+END
+    systemctl --quiet enable peer-reboot-finish.service
+}
+
 undo() {
     if [ -e "$work/replaced" ]; then
         undo_upgrade
@@ -280,7 +354,7 @@ undo() {
 
 [ -d /run/systemd/system ] || fail "systemd is not running"
 exec 9>/run/peer-install.lock
-flock --wait 10 9 || fail "another peer node add or peer cluster upgrade is using this host"
+flock --wait 10 9 || fail "another peer node add, cluster upgrade or cluster reboot is using this host"
 # Only a power loss or a killed script leaves this marker.
 [ ! -e "$work/replaced" ] || touch "$unfinished"
 rm -rf "$work"

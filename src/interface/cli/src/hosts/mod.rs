@@ -1,7 +1,8 @@
-//! Commands that install peer on hosts over SSH: `peer node add` and `peer cluster upgrade`.
+//! Commands that change hosts over SSH: `peer node add`, `peer cluster upgrade` and `peer cluster
+//! reboot`. `members` has what the last two share.
 //!
 //! Each host runs `host.sh` as root for the duration of the command, and `shell` calls its steps.
-//! Both commands check all hosts and upload the `release` file before they change any host. They
+//! All commands check all hosts and upload any `release` file before they change any host. They
 //! then change one host at a time, and commit the change once that node is healthy. The script
 //! undoes an uncommitted change when its input ends.
 //!
@@ -9,7 +10,9 @@
 //! give a `proof` that it has that node's key. Roles and names come from the cluster's records.
 
 pub mod add;
+mod members;
 pub mod proof;
+pub mod reboot;
 mod release;
 mod shell;
 pub mod upgrade;

@@ -225,7 +225,7 @@ impl HostShell {
     }
 
     /// Sends exactly `size` bytes of `content` to the script, which stores them as the file `name`.
-    async fn upload(
+    pub async fn upload(
         &mut self,
         name: &str,
         size: u64,

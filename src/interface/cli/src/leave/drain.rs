@@ -4,20 +4,16 @@
 //! the removal fails if another client has reactivated the node meanwhile.
 
 use super::LeaveArgs;
-use crate::client::{ApiResult, Client, POLL_INTERVAL, node_path, update_node, with_query};
+use crate::client::{Client, update_node};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::list::encode_filters;
-use peer_api_types::{Availability, ClusterStatus, Node, Task};
+use crate::nodes::drain::{Drain, Goal, check_can_finish, plan, with_drained_hint};
+use peer_api_types::{Availability, ClusterStatus, NodeSpec};
 use peer_model::units::Nanos;
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// If no task has moved for this long, the command prints why the replacements are pending.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
-
-/// Drains the node, and waits until its tasks have moved. Returns the version that the node had
-/// just before the last count of its tasks. A failure does not undo the drain.
+/// Drains the node if all of its tasks can leave, and waits until they have. Returns the version
+/// that the node had just before the last check. A later failure does not undo the drain.
 pub(super) async fn drain(
     id: &str,
     name: &str,
@@ -25,146 +21,35 @@ pub(super) async fn drain(
     client: &Client,
     console: &mut Console,
 ) -> Result<u64, CliError> {
-    update_node(
-        id,
-        |spec| {
-            spec.availability = Availability::Drain;
-            Ok(())
-        },
-        client,
-        console,
-    )
-    .await?;
+    let plan = plan(id, client).await?;
+    let moves_volumes = false;
+    check_can_finish(name, &plan, moves_volumes)?;
 
+    let edit = |spec: &mut NodeSpec| {
+        spec.availability = Availability::Drain;
+        Ok(())
+    };
+    update_node(id, edit, client, console).await?;
+
+    let drain = Drain {
+        id,
+        name,
+        plan: &plan,
+        goal: Goal::Empty,
+        timeout: args.timeout.map(|Nanos(nanos)| Duration::from_nanos(nanos)),
+    };
     let drained = tokio::select! {
-        drained = wait_until_drained(id, args.timeout, client, console) => drained?,
+        drained = drain.wait(client, console) => drained,
         _ = tokio::signal::ctrl_c() => {
             console.note(&drained_hint(name));
             return Err(CliError::interrupted());
         }
     };
-    if let Some(version) = drained {
-        return Ok(version);
-    }
 
-    Err(CliError::new(format!(
-        "timed out: {name} still runs tasks and has not left the cluster"
-    ))
-    .hint(drained_hint(name)))
-}
-
-/// Waits until no task runs on the node. Returns the node's version, or `None` on timeout.
-async fn wait_until_drained(
-    id: &str,
-    timeout: Option<Nanos>,
-    client: &Client,
-    console: &mut Console,
-) -> Result<Option<u64>, CliError> {
-    let started = Instant::now();
-    let mut last_count = None;
-    let mut last_change = started;
-    let mut has_explained = false;
-
-    loop {
-        let node = check_still_drained(id, client).await?;
-        let remaining = count_active_tasks(id, client).await?;
-
-        if last_count != Some(remaining) {
-            let tasks = if remaining == 1 {
-                "1 task".to_owned()
-            } else {
-                format!("{remaining} tasks")
-            };
-            console.line(&format!("draining: {tasks} remaining"))?;
-            last_count = Some(remaining);
-            last_change = Instant::now();
-        }
-        if remaining == 0 {
-            return Ok(Some(node.version.index));
-        }
-
-        // No task has moved for a while. Without a quorum none will, so the command fails.
-        if last_change.elapsed() >= STUCK_AFTER {
-            check_quorum(&client.get("/peer/status").await?)?;
-            if !has_explained {
-                has_explained = true;
-                explain_pending_tasks(client, console).await?;
-            }
-        }
-
-        if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
-            return Ok(None);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the node, or fails if another client has ended the drain. The tasks would then stay, and
-/// the node would leave unexpectedly whenever it next became empty.
-pub(super) async fn check_still_drained(id: &str, client: &Client) -> Result<Node, CliError> {
-    let node: Node = client.get(&node_path(id)).await?;
-    if node.spec.availability == Availability::Drain {
-        return Ok(node);
-    }
-
-    let message = format!(
-        "{} has not left the cluster: its availability was changed to {} during the drain",
-        node.description.hostname,
-        node.spec.availability.as_str()
-    );
-    Err(CliError::new(message).hint("to drain it again and leave: peer leave"))
-}
-
-async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
-    let tasks = fetch_tasks(&[("node", id)], client).await?;
-    Ok(tasks
-        .iter()
-        .filter(|task| !task.status.state.is_terminal())
-        .count())
-}
-
-/// Prints why tasks have no node, if there are such tasks.
-async fn explain_pending_tasks(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let reasons = pending_reasons(client).await?;
-    if reasons.is_empty() {
-        return Ok(());
-    }
-
-    for reason in &reasons {
-        console.note(reason);
-    }
-    console.note(
-        "these tasks stay on this node until another node can run them; to leave without waiting: \
-         peer leave --force",
-    );
-    Ok(())
-}
-
-/// Returns the reasons why tasks have not been assigned to a node.
-async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
-    let filters = [("desired-state", "running"), ("desired-state", "ready")];
-    let tasks = fetch_tasks(&filters, client).await?;
-
-    let mut reasons = BTreeSet::new();
-    for task in tasks.into_iter().filter(|task| task.node_id.is_empty()) {
-        let reason = if task.status.err.is_empty() {
-            task.status.message
-        } else {
-            task.status.err
-        };
-        if !reason.is_empty() {
-            reasons.insert(reason);
-        }
-    }
-
-    Ok(reasons)
-}
-
-async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
-    let filters = encode_filters(filters).unwrap_or_default();
-    client
-        .get(&with_query("/tasks", &[("filters", &filters)]))
-        .await
+    drained.map_err(|error| {
+        let message = format!("{name} has not left the cluster: {}", error.message());
+        with_drained_hint(error.with_message(message), name)
+    })
 }
 
 pub(super) fn drained_hint(name: &str) -> String {

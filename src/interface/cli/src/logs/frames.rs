@@ -16,22 +16,26 @@ pub struct Frame {
 #[derive(Default)]
 pub struct FrameDecoder {
     buffer: Vec<u8>,
+    /// The length of the frames at the start of `buffer` that were already returned.
+    consumed: usize,
 }
 
 impl FrameDecoder {
     /// Appends a part of the stream.
     pub fn push(&mut self, bytes: &[u8]) {
+        self.buffer.drain(..std::mem::take(&mut self.consumed));
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Removes and returns the next frame, if it is complete.
     pub fn next_frame(&mut self) -> Option<Frame> {
-        let [stream, _, _, _, length @ ..] = *self.buffer.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let rest = &self.buffer[self.consumed..];
+        let [stream, _, _, _, length @ ..] = *rest.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = usize::try_from(u32::from_be_bytes(length)).ok()?;
         let end = length.checked_add(FRAME_HEADER_BYTES)?;
-        let payload = self.buffer.get(FRAME_HEADER_BYTES..end)?.to_vec();
+        let payload = rest.get(FRAME_HEADER_BYTES..end)?.to_vec();
 
-        self.buffer.drain(..end);
+        self.consumed += end;
         Some(Frame {
             is_stderr: stream == STDERR_STREAM,
             payload,

@@ -1,18 +1,19 @@
-//! Prints the logs of a service or task from all nodes, in the docker CLI's format.
+//! Prints the logs of a stack, a service or a task from all nodes, in the docker CLI's format.
 
 mod frames;
+mod lines;
 
 pub use frames::FrameDecoder;
 
-use crate::client::{Client, service_path, with_optional_query};
+use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::flag_values::{ValueError, parse_count};
-use crate::list::short_id;
 use crate::units::{Since, parse_since};
 use clap::Args;
-use peer_api_types::{Node, RunStatus, Service, Task, percent_encode};
-use std::collections::BTreeMap;
+use lines::LinePrinter;
+use peer_api_types::{RunStatus, percent_encode};
+use std::collections::BTreeSet;
 
 /// The flags that select and format the lines.
 #[derive(Debug, Default, Args)]
@@ -20,7 +21,7 @@ pub struct LogOptions {
     /// Follow log output
     #[arg(short, long)]
     pub follow: bool,
-    /// Number of lines to show from the end of each task's logs
+    /// Number of lines to show from the end of each task's logs, after the other filters
     #[arg(
         short = 'n',
         long,
@@ -33,6 +34,12 @@ pub struct LogOptions {
     /// 10m)
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
+    /// Show logs before a timestamp or relative time
+    #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with = "follow")]
+    until: Option<Since>,
+    /// Show only the lines that match a regular expression; start it with (?i) to ignore case
+    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
+    grep: Option<String>,
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
@@ -73,29 +80,40 @@ pub async fn print_output(
     };
 
     for task in &run.tasks {
-        print_logs(&task_path(task), &args, client, console).await?;
+        // Missing lines are reported, but do not change the result of the run.
+        print_lines(&task_path(task), &args, client, console).await?;
     }
     Ok(())
 }
 
-/// Prints the logs of the service or task at `resource_path`.
+/// Prints the logs of the stack, service or task at `resource_path`. Fails if lines are missing.
 pub async fn print_logs(
     resource_path: &str,
     args: &LogOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let mut formatter = LineFormatter::default();
-    if !args.no_resolve {
-        let nodes: Vec<Node> = client.get("/nodes").await?;
-        formatter.hostnames = nodes
-            .into_iter()
-            .map(|node| (node.id, node.description.hostname))
-            .collect();
+    let missing = print_lines(resource_path, args, client, console).await?;
+    if missing.is_empty() {
+        return Ok(());
     }
 
-    let path = logs_path(resource_path, args, console.now());
+    let nodes = Vec::from_iter(missing).join(", ");
+    Err(CliError::new(format!("the logs lack lines from {nodes}"))
+        .hint("check the nodes with: peer status"))
+}
+
+/// Prints the lines, and returns the nodes whose logs are incomplete.
+async fn print_lines(
+    resource_path: &str,
+    args: &LogOptions,
+    client: &Client,
+    console: &mut Console,
+) -> Result<BTreeSet<String>, CliError> {
+    let path = logs_path(resource_path, args, console.now())?;
     let mut stream = client.stream(&path).await?;
+
+    let mut printer = LinePrinter::new(args, client).await?;
     let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {
         if !stream.is_multiplexed() {
@@ -105,30 +123,32 @@ pub async fn print_logs(
         }
 
         frames.push(&bytes);
-        while let Some(frame) = frames.next_frame() {
-            let mut line = String::from_utf8_lossy(&frame.payload).into_owned();
-            if !args.raw {
-                line = formatter.format(&line, args, client).await;
-            }
-
-            if frame.is_stderr {
-                console.print_to_err_raw(&line);
-            } else {
-                console.print_raw(&line)?;
-            }
-        }
+        printer.print(&mut frames, console).await?;
     }
 
-    Ok(())
+    Ok(printer.incomplete_nodes)
 }
 
-/// Returns the path of the log stream of the service or task at `resource_path`.
-fn logs_path(resource_path: &str, args: &LogOptions, now: jiff::Timestamp) -> String {
+/// Returns the path of the log stream of the object at `resource_path`.
+fn logs_path(
+    resource_path: &str,
+    args: &LogOptions,
+    now: jiff::Timestamp,
+) -> Result<String, CliError> {
+    if let (Some(since), Some(until)) = (args.since, args.until)
+        && since.to_unix_nanos(now) >= until.to_unix_nanos(now)
+    {
+        return Err(CliError::usage("--since must be earlier than --until")
+            .hint("a relative time counts back from now, as in: --since 2h --until 1h"));
+    }
+
     let flag = |is_set: bool| Some(if is_set { "1" } else { "0" });
     let since = args.since.map(|since| since.to_unix_seconds(now));
-
-    // The prefix of a line needs the details, because they name its task and its node.
-    let needs_details = !args.raw || args.details;
+    // To the API, the time 0 means no limit.
+    let until = args.until.map(|until| match until.to_unix_nanos(now) {
+        0 => "1".to_owned(),
+        _ => until.to_unix_seconds(now),
+    });
 
     let parameters = [
         ("stdout", flag(true)),
@@ -136,119 +156,25 @@ fn logs_path(resource_path: &str, args: &LogOptions, now: jiff::Timestamp) -> St
         ("follow", flag(args.follow)),
         ("tail", Some(args.tail.as_str())),
         ("timestamps", flag(args.timestamps)),
-        ("details", flag(needs_details)),
+        // They name the task and the node of a line.
+        ("details", flag(true)),
         ("since", since.as_deref()),
+        ("until", until.as_deref()),
+        ("grep", args.grep.as_deref()),
     ];
-    with_optional_query(&format!("{resource_path}/logs"), &parameters)
+
+    // An agent that cannot search would ignore the pattern on Docker's route.
+    let needs_prefix = args.grep.is_some() && !resource_path.starts_with("/peer/");
+    let prefix = if needs_prefix { "/peer" } else { "" };
+    Ok(with_optional_query(
+        &format!("{prefix}{resource_path}/logs"),
+        &parameters,
+    ))
 }
 
 /// Returns the API path of a task.
 pub fn task_path(task: &str) -> String {
     format!("/tasks/{}", percent_encode(task))
-}
-
-/// The details that precede the message of a log line, as `KEY=VALUE,KEY=VALUE`.
-struct LineDetails<'a> {
-    task_id: &'a str,
-    node_id: &'a str,
-    /// The `KEY=VALUE` pairs that come from the log driver.
-    others: Vec<String>,
-}
-
-impl<'a> LineDetails<'a> {
-    fn parse(text: &'a str) -> Self {
-        let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
-        let (swarm, others): (Vec<_>, Vec<_>) =
-            pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
-        let swarm_detail = |suffix: &str| {
-            swarm
-                .iter()
-                .find(|(key, _)| key.ends_with(suffix))
-                .map_or("", |(_, value)| *value)
-        };
-
-        Self {
-            task_id: swarm_detail("task.id"),
-            node_id: swarm_detail("node.id"),
-            others: others
-                .iter()
-                .map(|(key, value)| format!("{key}={value}"))
-                .collect(),
-        }
-    }
-}
-
-/// Prefixes each log line with its task and its node.
-#[derive(Default)]
-struct LineFormatter {
-    /// Hostnames by node id. Empty with `--no-resolve`.
-    hostnames: BTreeMap<String, String>,
-    /// Cached line prefixes by task id.
-    prefixes: BTreeMap<String, String>,
-}
-
-impl LineFormatter {
-    /// Formats a line as `[time ]web.1.5x2yxqyuz0ip@node1    | [details ]message`.
-    async fn format(&mut self, line: &str, args: &LogOptions, client: &Client) -> String {
-        let (time, line) = match line.split_once(' ') {
-            Some((time, line)) if args.timestamps => (format!("{time} "), line),
-            _ => (String::new(), line),
-        };
-        let (details, message) = line.split_once(' ').unwrap_or(("", line));
-        let LineDetails {
-            task_id,
-            node_id,
-            others,
-        } = LineDetails::parse(details);
-
-        if !self.prefixes.contains_key(task_id) {
-            let prefix = self.task_prefix(task_id, node_id, args, client).await;
-            self.prefixes.insert(task_id.to_owned(), prefix);
-        }
-        let name = self.prefixes.get(task_id).map_or(task_id, String::as_str);
-
-        let details = if args.details && !others.is_empty() {
-            format!("{} ", others.join(","))
-        } else {
-            String::new()
-        };
-        format!("{time}{name}    | {details}{message}")
-    }
-
-    /// Returns `SERVICE.SLOT.TASK_ID@NODE` for the task `id`.
-    async fn task_prefix(
-        &self,
-        id: &str,
-        node: &str,
-        args: &LogOptions,
-        client: &Client,
-    ) -> String {
-        // The task may have been deleted after it logged the line. The prefix then uses only its
-        // id.
-        let task: Task = client.get(&task_path(id)).await.unwrap_or_default();
-        let service_id = &task.service_id;
-        let service = match client.get::<Service>(&service_path(service_id)).await {
-            Ok(service) if !args.no_resolve && !service_id.is_empty() => service.name().to_owned(),
-            _ => service_id.to_owned(),
-        };
-
-        // A task of a global service has no slot, so the id of its node takes that place.
-        let slot = match task.slot {
-            None | Some(0) => node.to_owned(),
-            Some(slot) => slot.to_string(),
-        };
-        let id = short_id(id, args.no_trunc);
-        let name = if service.is_empty() {
-            id
-        } else if args.no_task_ids {
-            format!("{service}.{slot}")
-        } else {
-            format!("{service}.{slot}.{id}")
-        };
-
-        let hostname = self.hostnames.get(node).filter(|name| !name.is_empty());
-        format!("{name}@{}", hostname.map_or(node, String::as_str))
-    }
 }
 
 #[cfg(test)]

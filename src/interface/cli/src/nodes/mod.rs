@@ -1,5 +1,6 @@
 //! `peer node`: commands that list, inspect, update and remove nodes.
 
+pub(crate) mod drain;
 mod inspect;
 mod listing;
 mod update;
@@ -285,6 +286,8 @@ mod tests {
             node: "node4".to_owned(),
             availability: Some("drain".to_owned()),
             move_volumes: false,
+            wait: false,
+            timeout: None,
             role: None,
             label_add: vec![("zone".to_owned(), "a".to_owned())],
             label_rm: Vec::new(),
@@ -298,7 +301,7 @@ mod tests {
             "{}",
             err.text()
         );
-        assert_eq!(agent.requests().len(), 7);
+        assert_eq!(agent.requests().len(), 8);
     }
 
     #[test]
@@ -319,6 +322,8 @@ mod tests {
             node: "node4".to_owned(),
             availability: None,
             move_volumes: false,
+            wait: false,
+            timeout: None,
             role: None,
             label_add: Vec::new(),
             label_rm: Vec::new(),

@@ -3,18 +3,21 @@
 //! A *full node* is what Docker's API calls a manager. A volume is *bound* to the node that has its
 //! data, so its tasks cannot leave that node during a drain.
 
+use super::drain::{self, Drain, Goal};
 use super::no_such_node;
 use crate::client::{Client, node_path, update_node};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::volumes;
 use clap::Args;
-use peer_api_types::{Availability, Node, NodeRole, NodeSpec, NodeState, Volume};
+use peer_api_types::{Availability, DrainEffect, Node, NodeRole, NodeSpec, NodeState, Volume};
+use peer_model::units::Nanos;
+use std::time::Duration;
 
 const UPDATE_EXAMPLES: &str = "\
 Examples:
-  peer node update --availability drain node4      move its tasks to other nodes
-  peer node update --availability drain --move-volumes node4
+  peer node update --availability drain --wait node4      move its tasks to other nodes
+  peer node update --availability drain --wait --move-volumes node4
   peer node update --availability active node4
   peer node update --label-add zone=east --label-rm old node4";
 
@@ -32,6 +35,12 @@ pub struct Update {
     /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
     #[arg(long)]
     pub(super) move_volumes: bool,
+    /// Check that a drain can finish, and wait until the node's tasks run elsewhere
+    #[arg(long)]
+    pub(super) wait: bool,
+    /// Fail if the drain has not finished after this time (e.g. 5m); the node stays drained
+    #[arg(long, value_name = "DURATION", requires = "wait")]
+    pub(super) timeout: Option<Nanos>,
     /// Role of the node: full (or manager), or worker
     #[arg(long, value_name = "full|worker")]
     #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
@@ -87,11 +96,14 @@ pub(super) async fn run_update(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let is_drain = args.availability.as_deref() == Some("drain");
-    if args.move_volumes && !is_drain {
-        return Err(CliError::usage(
-            "--move-volumes requires --availability drain",
-        ));
+    for (flag, is_set) in [("--move-volumes", args.move_volumes), ("--wait", args.wait)] {
+        if is_set && !is_drain {
+            return Err(CliError::usage(format!(
+                "{flag} requires --availability drain"
+            )));
+        }
     }
+
     if args.is_empty() {
         let message = format!("node update {}: no changes specified", args.node);
         return Err(CliError::usage(message).hint(
@@ -100,20 +112,8 @@ pub(super) async fn run_update(
         ));
     }
 
-    // Moving first keeps each task running until its own volume is copied.
-    if args.move_volumes {
-        let node: Node = client.get(&node_path(&args.node)).await?;
-
-        // A wrong flag must not fail the command after the volumes have moved.
-        args.edit(&mut node.spec.clone())?;
-
-        let hint = format!(
-            "{} was not drained; resolve this and repeat the command",
-            args.node
-        );
-        volumes::move_all(&node.id, client, console)
-            .await
-            .map_err(|error| error.hint(hint))?;
+    if args.wait || args.move_volumes {
+        return drain_completely(args, client, console).await;
     }
 
     update_node(&args.node, |spec| args.edit(spec), client, console).await?;
@@ -123,6 +123,58 @@ pub(super) async fn run_update(
         explain_drain(&args.node, client, console).await;
     }
     Ok(())
+}
+
+/// Drains a node whose tasks can all leave, and waits for that with `--wait`.
+async fn drain_completely(
+    args: &Update,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let node: Node = client.get(&node_path(&args.node)).await?;
+    let name = node.hostname();
+
+    // Neither a wrong flag nor another task may fail the command after the volumes have moved.
+    args.edit(&mut node.spec.clone())?;
+    let plan = drain::plan(&node.id, client).await?;
+    if args.wait {
+        drain::check_can_finish(name, &plan, args.move_volumes)?;
+    }
+
+    // Moving first keeps each task running until its own volume is copied.
+    if args.move_volumes {
+        let hint = format!(
+            "{} was not drained; resolve this and repeat the command",
+            args.node
+        );
+        let moving = volumes::move_all(&node.id, client, console);
+        moving.await.map_err(|error| error.hint(hint))?;
+    }
+
+    update_node(&node.id, |spec| args.edit(spec), client, console).await?;
+    if !args.wait {
+        console.line(&args.node)?;
+        explain_drain(&args.node, client, console).await;
+        return Ok(());
+    }
+
+    for tasks in plan
+        .iter()
+        .filter(|it| it.effect == DrainEffect::Stops && it.are_all_replicas)
+    {
+        console.warn(&format!("{} stops: {}", tasks.service, tasks.reason));
+    }
+
+    let drain = Drain {
+        id: &node.id,
+        name,
+        plan: &plan,
+        goal: Goal::Empty,
+        timeout: args.timeout.map(|Nanos(nanos)| Duration::from_nanos(nanos)),
+    };
+    let waited = drain.wait(client, console).await;
+    waited.map_err(|error| drain::with_drained_hint(error, name))?;
+    console.line(&args.node)
 }
 
 /// Prints what happens to the tasks and the volumes of a drained node. The update has already
@@ -141,6 +193,15 @@ async fn explain_drain(name: &str, client: &Client, console: &mut Console) {
         .unwrap_or_default()
     {
         console.warn(&bound_volume_warning(&volume));
+    }
+
+    for tasks in drain::plan(&node.id, client).await.unwrap_or_default() {
+        if tasks.effect == DrainEffect::Stays {
+            console.warn(&format!(
+                "{} stays on {name}: {}",
+                tasks.service, tasks.reason
+            ));
+        }
     }
 }
 

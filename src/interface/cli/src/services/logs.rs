@@ -14,6 +14,7 @@ Examples:
   peer service logs web
   peer service logs -f --tail 20 web
   peer service logs --since 10m --timestamps web
+  peer service logs --grep 'timeout|refused' --since 2h --until 1h web
   peer service logs --run 12 report       a run from `peer service runs report`";
 
 /// Fetch the logs of a service or task

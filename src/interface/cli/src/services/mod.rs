@@ -3,6 +3,7 @@
 //! `ps` and `rm` run here. The other subcommands run in submodules.
 
 mod canary;
+mod crashes;
 mod create;
 mod exec;
 pub mod flags;
@@ -12,7 +13,7 @@ mod inspect;
 pub mod list;
 mod logs;
 mod mounts;
-mod rebalance;
+pub(crate) mod rebalance;
 mod references;
 mod revision_summary;
 mod rollback;
@@ -77,6 +78,7 @@ pub enum ServiceCommand {
     Cancel(cancel::Cancel),
     /// Fetch the logs of a service or task
     Logs(logs::Logs),
+    Crashes(crashes::Crashes),
     /// Run a command in a running task of a service, on any node
     Exec(exec::Exec),
     /// Display the resource usage of the tasks of services, on all nodes
@@ -176,6 +178,7 @@ pub async fn run(
         ServiceCommand::Runs(args) => crate::jobs::runs::list(&args, client, console).await,
         ServiceCommand::Trigger(args) => crate::jobs::runs::trigger(&args, client, console).await,
         ServiceCommand::Cancel(args) => cancel::cancel(&args, client, console).await,
+        ServiceCommand::Crashes(args) => crashes::crashes(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
         ServiceCommand::Exec(args) => exec::exec(&args, &client.without_retries()).await,
         ServiceCommand::Stats(args) => stats::stats(&args, client, console).await,

@@ -47,6 +47,23 @@ pub struct Rebalance {
     wait_args: WaitArgs,
 }
 
+impl Rebalance {
+    /// Returns the arguments of `peer service rebalance --all --quiet`.
+    pub fn all_quietly() -> Self {
+        Self {
+            services: Vec::new(),
+            all: true,
+            dry_run: false,
+            format: MovesFormat::Table,
+            wait_args: WaitArgs {
+                detach: None,
+                quiet: Some(true),
+                timeout: None,
+            },
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum MovesFormat {
     Table,
@@ -71,6 +88,7 @@ pub async fn rebalance(
     for service in &services {
         let name = &service.name;
         match &service.skipped {
+            _ if args.all && args.wait_args.quiet == Some(true) => {}
             Some(reason) if args.all => console.note(&format!("skipped {name}: {reason}")),
             Some(reason) => {
                 errors.push(CliError::new(format!("cannot rebalance {name}: {reason}")))

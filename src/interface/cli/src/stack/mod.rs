@@ -4,7 +4,7 @@
 //! is a *release*. The client prepares and submits it, and the cluster carries it out.
 //!
 //! - The commands: `deploy`, `project_deploy`, `diff`, `env`, `rollback`, `cancel`, `history`,
-//!   `listing` and `remove`. `target` has the arguments that name a stack.
+//!   `listing`, `logs`, `stats` and `remove`. `target` has the arguments that name a stack.
 //! - The input of a release: `files` opens the Compose files, and `manifest` converts them. `folder`,
 //!   `build`, `platform` and `images` provide paths and images. `derive` needs no folder.
 //! - The checks that the cluster cannot make: `validate`, `networks` and `volumes`.
@@ -21,6 +21,7 @@ mod folder;
 mod history;
 mod images;
 mod listing;
+mod logs;
 mod manifest;
 mod masking;
 mod networks;
@@ -30,6 +31,7 @@ mod proposal;
 mod remove;
 mod report;
 mod rollback;
+mod stats;
 mod target;
 mod validate;
 mod volumes;
@@ -108,6 +110,8 @@ pub enum StackCommand {
     /// List the services in a stack
     #[command(after_help = "Examples:\n  peer stack services shop\n  peer stack services -q shop")]
     Services(ServicesArgs),
+    Logs(logs::LogsArgs),
+    Stats(stats::StatsArgs),
     /// List the releases of a stack: its deploys, rollbacks and changes of variables
     #[command(after_help = "Examples:\n  peer stack history shop\n  peer stack history -e staging")]
     History(HistoryArgs),
@@ -148,6 +152,8 @@ pub async fn run(
         StackCommand::Ls(args) => listing::ls(args, client, console).await,
         StackCommand::Ps(args) => listing::ps(args, client, console).await,
         StackCommand::Services(args) => listing::services(args, client, console).await,
+        StackCommand::Logs(args) => logs::logs(args, client, console).await,
+        StackCommand::Stats(args) => stats::stats(args, client, console).await,
         StackCommand::History(args) => history::history(args, client, console).await,
         StackCommand::Cancel(args) => cancel::cancel(args, client, console).await,
         StackCommand::Rollback(args) => rollback::roll_back(args, client, console).await,

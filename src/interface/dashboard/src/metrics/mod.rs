@@ -14,6 +14,7 @@ mod routes;
 mod sampled;
 mod scrape;
 mod standby;
+mod usage;
 
 pub use notices::NoticeCounters;
 pub use recorder::MetricsRecorder;
@@ -100,8 +101,16 @@ async fn scrape_stacks(
     let mut traffic = dashboard.mesh.view().routes;
     traffic.retain(|stats| territory.sees_service(&stats.service));
 
+    let mut usages = dashboard
+        .node_stats
+        .local_services()
+        .await
+        .unwrap_or_default();
+    usages.retain(|usage| territory.sees_service(&usage.stats.name));
+
     let mut scrape = Scrape::new();
     add_objects(&mut scrape, &snapshot, &runs);
+    usage::add(&mut scrape, &usages);
     routes::traffic(&mut scrape, &traffic);
     routes::certificates(&mut scrape, &certificates);
     Ok(scrape)
@@ -129,9 +138,15 @@ async fn scrape_all(dashboard: &DashboardState) -> Result<Scrape, RequestError> 
     } = dashboard.agent.query(CoreSample::capture).await?;
     let router = dashboard.routers.local_stats().await;
     let mesh = dashboard.mesh.view();
+    let usages = dashboard
+        .node_stats
+        .local_services()
+        .await
+        .unwrap_or_default();
 
     let mut scrape = Scrape::new();
     add_objects(&mut scrape, &snapshot, &runs);
+    usage::add(&mut scrape, &usages);
     backups::add_cluster(&mut scrape, &cluster_backups);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);

@@ -1,18 +1,17 @@
 //! Renders each kind of object as the JSON that the web UI reads.
 
 use crate::address_use::AddressUse;
-use crate::node_stats::{Usage, Utilization};
 use peer_core::view::{NetworkView, NodeView, ServiceView, StandbyView, TaskView, VolumeView};
-use peer_model::alerts::Alert;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{Addresses, NetworkSupport};
 use peer_model::nodes::Liveness;
 use peer_model::secrets::Object;
 use peer_model::services::rollout::Rollout;
-use peer_model::spec::{AppProtocol, Mode, MountKind, Order, PortGroup, PublishMode};
+use peer_model::spec::{AppProtocol, Mode, MountKind, Order, PortGroup, PublishMode, ServiceSpec};
 use peer_model::tasks::Slot;
 use peer_model::time::WallTime;
 use peer_operations::Snapshot;
+use peer_operations::node_stats::{Usage, Utilization};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,11 +49,20 @@ pub(super) fn services_and_tasks(snapshot: &Snapshot) -> Vec<(String, Value)> {
         }
     }
 
+    let absent: BTreeSet<_> = snapshot
+        .nodes
+        .iter()
+        .filter(|node| matches!(node.liveness, Liveness::Away | Liveness::Down))
+        .map(|node| node.id)
+        .collect();
+
     for view in &snapshot.tasks {
         let canary = canaries.get(&view.task.service);
         let is_canary = canary.is_some_and(|canary| canary.has_slot(view.task.slot));
         let key = format!("task/{}", view.task.id);
-        entries.push((key, task(view, is_canary, &networks)));
+        let is_node_present = view.task.node.is_none_or(|node| !absent.contains(&node));
+        let state = view.state(is_node_present);
+        entries.push((key, task(view, state, is_canary, &networks)));
     }
 
     entries
@@ -79,7 +87,6 @@ pub(super) fn cluster(snapshot: &Snapshot) -> Value {
         "quorum": view.has_quorum,
         "encrypted": network.settings.encrypted,
         "conditions": snapshot.conditions,
-        "alerts": Alert::among(&snapshot.conditions),
     })
 }
 
@@ -187,13 +194,16 @@ pub(super) fn node(view: &NodeView) -> Value {
     })
 }
 
-fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
-    let replicas = match view.spec.mode {
+/// Returns the number of replicas, unless the service is global.
+pub fn replicas(spec: &ServiceSpec) -> Option<u32> {
+    match spec.mode {
         Mode::Replicated(n) => Some(n),
         Mode::ReplicatedJob { total, .. } => Some(total),
         Mode::Global | Mode::GlobalJob => None,
-    };
+    }
+}
 
+fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
     let groups = view.spec.port_groups(&view.service.ports).into_iter();
     let ports: Vec<_> = groups.map(|group| port(view, group)).collect();
 
@@ -222,7 +232,8 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
         "id": view.service.public_id().to_string(),
         "name": view.service.name,
         "mode": view.spec.mode.as_str(),
-        "replicas": replicas,
+        "state": view.state(),
+        "replicas": replicas(&view.spec),
         "running": view.running,
         "desired": view.desired_now(),
         "image": container.image,
@@ -234,7 +245,6 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
         "ports": ports,
         "virtualIps": addresses(&view.virtual_ips, networks),
         "rollout": rollout.map(rollout_progress),
-        "previous": view.service.previous.is_some(),
         "parallelism": config.parallelism,
         "order": if config.order == Some(Order::StartFirst) { "start-first" } else { "stop-first" },
         "cpu": view.spec.task.resources.reserve_nano_cpus,
@@ -283,7 +293,7 @@ fn rollout_progress(rollout: &Rollout) -> Value {
     })
 }
 
-fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
+fn task(view: &TaskView, state: &str, is_canary: bool, networks: &Networks<'_>) -> Value {
     let slot = match view.task.slot {
         Slot::Replica(n) => json!(n),
         // The task of a global service has no replica number.
@@ -298,6 +308,7 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
         "node": view.task.node.map(|n| n.to_string()),
         "image": view.spec.as_ref().map(|s| s.task.container.image.clone()),
         "desired": view.task.desired.as_str(),
+        "state": state,
         "phase": status.map_or("pending", |s| s.phase.as_str()),
         "attempt": status.map_or(0, |s| s.attempt),
         "error": status.map(|s| s.error.clone()).filter(|e| !e.is_empty()),
@@ -314,6 +325,7 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
     // service entry from which the page could take their name.
     if view.task.run.is_some() && !view.service_name.is_empty() {
         entry["job"] = json!(view.service_name);
+        entry["run"] = json!(view.task.run);
     }
 
     entry

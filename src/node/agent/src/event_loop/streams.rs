@@ -2,13 +2,13 @@
 
 use super::EventLoop;
 use peer_api::tls_listener::TlsServer;
-use peer_dashboard::node_stats::NodeStats;
 use peer_mesh::TunnelKind;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_operations::containers::{ContainerService, ForwardService};
 use peer_operations::logs::LogService;
 use peer_operations::networks::probe::ProbeService;
+use peer_operations::node_stats::NodeStats;
 use peer_operations::volumes::VolumeService;
 use peer_transport::stream::{self, StreamError, StreamKind};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ pub struct StreamHandlers {
     /// The runtime of all handlers, including the mesh's.
     pub runtime: Handle,
     pub logs: LogService,
+    pub crashes: peer_operations::crashes::CrashService,
     pub node_stats: NodeStats,
     pub probes: ProbeService,
     pub doctor: peer_operations::doctor::DoctorService,
@@ -45,6 +46,7 @@ impl EventLoop {
             containers,
             forwards,
             logs,
+            crashes,
             node_stats,
             probes,
             doctor,
@@ -80,7 +82,8 @@ impl EventLoop {
                 StreamKind::MeshRequests => mesh.accept_tunnel(TunnelKind::Requests, send, recv),
                 StreamKind::MeshDatagrams => mesh.accept_tunnel(TunnelKind::Datagrams, send, recv),
                 StreamKind::EdgeRelay => mesh.accept_edge_relay(from, send, recv),
-                StreamKind::Logs => logs.serve(send, recv).await,
+                StreamKind::Logs | StreamKind::LogSearch => logs.serve(kind, send, recv).await,
+                StreamKind::Crashes => crashes.serve(send, recv).await,
                 StreamKind::Stats => node_stats.serve(send, recv).await,
                 StreamKind::Probe => probes.serve(send, recv).await,
                 StreamKind::Doctor => doctor.serve(send, recv).await,

@@ -16,7 +16,6 @@ use peer_api::relay::Relay;
 use peer_api::tls_listener::TlsServer;
 use peer_api::{Api, ApiDependencies, Dashboard, ModeSwitch};
 use peer_core::io::MeshEvent;
-use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{DashboardSources, MetricsRecorder, NoticeCounters};
 use peer_engine::volumes::Volumes;
 use peer_engine::{AnyEngine, Bridges};
@@ -28,11 +27,13 @@ use peer_model::ids::NodeId;
 use peer_netd::RouterHandle;
 use peer_operations::backups::{BackupContext, start_backups};
 use peer_operations::containers::{ContainerService, ForwardService};
+use peer_operations::crashes::CrashService;
 use peer_operations::deletion::Deleter;
 use peer_operations::doctor::DoctorService;
 use peer_operations::images::{ImageResolver, ImageService};
 use peer_operations::logs::LogService;
 use peer_operations::networks::probe::ProbeService;
+use peer_operations::node_stats::NodeStats;
 use peer_operations::refusals::RefusalService;
 use peer_operations::volumes::{Coordinator, VolumeService};
 use peer_transport::Net;
@@ -46,6 +47,7 @@ use tokio::sync::mpsc;
 /// The services that give clients and other nodes access to this node's engine.
 struct EngineServices {
     logs: LogService,
+    crashes: CrashService,
     volumes: VolumeService,
     containers: ContainerService,
     forwards: ForwardService,
@@ -71,6 +73,7 @@ impl Components {
             containers: self.services.containers,
             forwards: self.services.forwards,
             logs: self.services.logs,
+            crashes: self.services.crashes,
             node_stats: self.node_stats,
             probes: self.probes,
             doctor: self.doctor,
@@ -125,6 +128,7 @@ impl Startup {
         );
         let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
         task::spawn(services.volumes.clone().watch());
+        self.spawn_until_stop(services.crashes.clone().record());
         let deleter = Deleter::new(handle.clone(), services.volumes.clone(), &engine);
         task::spawn(stop.clone().run_until_cancelled_owned(deleter.run()));
         let engine = services.volumes.guard(engine);
@@ -289,6 +293,13 @@ impl Startup {
 
         EngineServices {
             logs: LogService::new(engine.clone(), owner, net.clone(), stop.clone()),
+            crashes: CrashService::new(
+                owner,
+                handle.clone(),
+                engine.clone(),
+                net.clone(),
+                data_dir.join(peer_identity::data_dir::CRASHES),
+            ),
             volumes: VolumeService::new(
                 owner.node,
                 Volumes::new(engine.clone(), owner, data_dir),
@@ -385,6 +396,7 @@ impl Startup {
             recorder: observers.metrics.clone(),
             events: observers.events.clone(),
             logs: Arc::new(services.logs.clone()),
+            crashes: services.crashes.clone(),
             mesh: components.mesh.clone(),
             node_stats: components.node_stats.clone(),
             refusals: components.refusals.clone(),
@@ -421,6 +433,8 @@ impl Startup {
             mesh: components.mesh.clone(),
             routers: Arc::new(components.probes.clone()),
             doctor: Arc::new(components.doctor.clone()),
+            crashes: Some(services.crashes.clone()),
+            node_stats: Some(components.node_stats.clone()),
             refusals: Some(components.refusals.clone()),
             volumes,
             backups,

@@ -126,5 +126,5 @@ fn is_selected(line: &LogLine, query: &LogRequest) -> bool {
     } else {
         query.stdout
     };
-    is_stream_selected && query.in_time_range(line)
+    is_stream_selected && query.in_time_range(line) && query.matches(&line.text)
 }

@@ -28,6 +28,7 @@ impl DockerEngine {
             .stdout(query.stdout)
             .stderr(query.stderr)
             .since(i32::try_from(query.since_ns / 1_000_000_000).unwrap_or(i32::MAX))
+            .until(i32::try_from(query.until_ns.div_ceil(1_000_000_000)).unwrap_or(0))
             .timestamps(true)
             .tail(&tail)
             .build();
@@ -54,7 +55,7 @@ impl DockerEngine {
             };
 
             let line = parse_line(container.task, stderr, &message);
-            if !query.in_time_range(&line) {
+            if !query.in_time_range(&line) || !query.matches(&line.text) {
                 continue;
             }
             if out.send(LogItem::Line(line)).await.is_err() {

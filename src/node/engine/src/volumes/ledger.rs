@@ -1,6 +1,6 @@
 //! The ledger of this node's volumes, in a file of the agent's data directory.
 //!
-//! It records four things:
+//! It records five things:
 //!
 //! - The incomplete *copies*, which are volumes that are written from an archive. A *replacement*
 //!   is a copy for which an existing volume of its name was removed.
@@ -8,6 +8,7 @@
 //!   one.
 //! - The volume that has the data of each *binding*, the cluster's record of the node that has a
 //!   volume's data.
+//! - The [lineage](super::lineage) of the volumes that were moved.
 //! - The [copies of standby volumes](super::standby).
 //!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
@@ -51,7 +52,7 @@ impl Identity {
     }
 
     /// Returns whether both can be the same volume. An unknown time of creation matches any other.
-    fn matches(&self, other: &Self) -> bool {
+    pub fn matches(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Created(None), Self::Created(_)) | (Self::Created(_), Self::Created(None)) => {
                 true
@@ -127,6 +128,9 @@ pub(super) struct Entries {
     /// The copies of standby volumes, by their id.
     #[serde(default)]
     pub copies: BTreeMap<CopyId, LocalCopy>,
+    /// The volumes that a move has written or left.
+    #[serde(default)]
+    pub moved: BTreeMap<String, super::lineage::MovedVolume>,
 }
 
 impl Entries {

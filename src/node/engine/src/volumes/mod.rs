@@ -13,12 +13,14 @@
 //! - A *pre-copy* sends a volume's large files while its tasks still run.
 //!
 //! This file finds and removes volumes. `transfer` and `two_passes` copy them, and `bindings`
-//! detects lost data. `standby` has the volumes with snapshots.
+//! detects lost data. `lineage` recognizes outdated copies. `standby` has the volumes with
+//! snapshots.
 
 mod adoption;
 mod archive;
 mod bindings;
 mod ledger;
+mod lineage;
 mod pre_copy;
 mod settings;
 mod standby;
@@ -29,6 +31,7 @@ mod two_passes;
 pub use archive::{ArchiveError, check_archive_start};
 pub(crate) use archive::{ArchiveScanner, BLOCK_BYTES, Entry, Item};
 pub(crate) use ledger::{FoundVolume, Identity};
+pub use lineage::Lineage;
 pub use pre_copy::{PreCopy, PreCopyRole};
 pub use settings::VolumeSettings;
 pub(crate) use standby::{COPIES_DIRECTORY, EngineNamespace};

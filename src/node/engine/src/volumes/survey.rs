@@ -4,11 +4,11 @@
 //! than the engine, or no access to the directory at all, so all counts are lower bounds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirEntry, File};
+use std::fs::{self, DirEntry, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The unit in which a file system allocates space.
 const BLOCK_BYTES: u64 = 4096;
@@ -29,6 +29,8 @@ pub struct Survey {
     /// A file that the engine's archive confuses with another one. The engine identifies hard links
     /// by their inode number alone, which repeats in each Btrfs subvolume and in each mount.
     pub ambiguous_link: Option<PathBuf>,
+    /// When a file or a directory last changed. `None` unless the walk has examined all of them.
+    pub last_change: Option<SystemTime>,
 }
 
 /// What a walk must remember between two entries.
@@ -72,8 +74,10 @@ impl Survey {
     }
 
     fn walk(root: &Path, state: &mut WalkState, deadline: Instant) -> Self {
-        let mut survey = Self::default();
-
+        let mut survey = Self {
+            last_change: root.metadata().ok().as_ref().map(change_time),
+            ..Self::default()
+        };
         state.directories.push(root.to_owned());
         while let Some(directory) = state.directories.pop() {
             let entries = match fs::read_dir(&directory) {
@@ -86,6 +90,7 @@ impl Survey {
 
             for entry in entries {
                 if Instant::now() >= deadline {
+                    survey.last_change = None;
                     return survey;
                 }
 
@@ -112,6 +117,9 @@ impl Survey {
             return Ok(());
         }
         self.entries += 1;
+        self.last_change = self
+            .last_change
+            .map(|time| time.max(change_time(&metadata)));
 
         if !metadata.is_dir() && metadata.nlink() > 1 {
             let is_ambiguous = state.add_link(metadata.dev(), metadata.ino());
@@ -133,6 +141,8 @@ impl Survey {
     }
 
     fn add_error(&mut self, root: &Path, path: &Path, error: &io::Error) {
+        self.last_change = None;
+
         // A running task may have deleted the file, and the engine may have more rights.
         let is_harmless = matches!(
             error.kind(),
@@ -146,6 +156,13 @@ impl Survey {
         let path: String = path.chars().take(MAX_PATH_CHARS).collect();
         self.unreadable.push(format!("{path:?}: {error}"));
     }
+}
+
+/// Returns the time of the last change of a file's inode, which no program can set back.
+fn change_time(metadata: &Metadata) -> SystemTime {
+    let seconds = metadata.ctime().try_into().unwrap_or_default();
+    let nanos = metadata.ctime_nsec().try_into().unwrap_or_default();
+    SystemTime::UNIX_EPOCH + Duration::new(seconds, nanos)
 }
 
 #[cfg(test)]
@@ -163,11 +180,13 @@ mod tests {
         std::os::unix::fs::symlink("/", path("soft")).unwrap();
         std::os::unix::net::UnixListener::bind(path("socket")).unwrap();
 
+        let survey = Survey::of(dir.path(), Duration::from_secs(60));
         let expected = Survey {
             bytes: (1 << 20) + BLOCK_BYTES,
             entries: 4,
+            last_change: survey.last_change,
             ..Survey::default()
         };
-        assert_eq!(Survey::of(dir.path(), Duration::from_secs(60)), expected);
+        assert_eq!(survey, expected);
     }
 }

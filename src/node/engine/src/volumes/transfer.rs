@@ -4,7 +4,9 @@
 
 use super::archive::ArchiveScanner;
 use super::settings::VolumeSettings;
-use super::{ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Survey, Volumes, cancelled};
+use super::{
+    ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Survey, Volumes, cancelled, on_disk,
+};
 use crate::{AnyEngine, refused};
 use futures_util::StreamExt;
 use hyper::body::Bytes;
@@ -70,6 +72,39 @@ impl Volumes {
         Ok(())
     }
 
+    /// Like [`Self::write`], with the content of the volume `staged`, which is then of no use.
+    pub async fn write_from(
+        &self,
+        staged: &str,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<(), OpError> {
+        // The tasks are stopped meanwhile, and a rename takes no time.
+        let is_plain = directory_of(name).is_none() && settings.options.is_empty();
+        if let AnyEngine::Docker(engine) = &self.engine
+            && is_plain
+            && engine.file_access_obstacle().await?.is_none()
+        {
+            engine
+                .create_copy(name, &self.begin_copy(name, settings).await?)
+                .await?;
+            let from = engine.volume_directory(staged).await?;
+            let to = engine.volume_directory(name).await?;
+            let renaming = on_disk("renaming the copy", move || std::fs::rename(from, to));
+            if renaming.await.is_ok() {
+                return Ok(());
+            }
+
+            // The two may be on different file systems.
+            self.remove(name).await?;
+        }
+
+        let (sender, parts) = mpsc::channel(1);
+        let (read, written) =
+            tokio::join!(self.read(staged, sender), self.write(name, settings, parts));
+        written.and(read).map(drop)
+    }
+
     /// Records a new copy as incomplete. Returns `settings` with the label that identifies it.
     async fn begin_copy(
         &self,
@@ -84,6 +119,8 @@ impl Volumes {
 
         // A host directory has no labels.
         self.change_ledger(|entries| {
+            entries.moved.remove(name);
+
             let copy = entries.incomplete.entry(name.to_owned()).or_default();
             copy.id = directory_of(name).is_none().then_some(id);
         })

@@ -3,12 +3,14 @@
 //! Each restart of a task has its own container, an *attempt*. `owner` is the cluster and the node
 //! whose containers this agent manages.
 
-use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge, now_ns};
+use super::{
+    LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, MAX_FILTERED_TAIL, Patience, merge, now_ns,
+};
 use peer_engine::{AnyEngine, Engine};
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -17,11 +19,11 @@ use tokio::sync::{mpsc, watch};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts one reader for each task of `request`, and returns their merged output.
-pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest) -> LogStream {
+pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, mut request: LogRequest) -> LogStream {
     let (list_sender, list_receiver) = watch::channel(ContainerList::Pending);
 
     let mut streams = Vec::with_capacity(request.tasks.len());
-    for task in request.tasks.clone() {
+    for task in std::mem::take(&mut request.tasks) {
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         streams.push(stream);
         task::spawn(read_task_logs(
@@ -42,7 +44,12 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
 
     let (_, no_new_streams) = mpsc::unbounded_channel();
     let (out, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
-    task::spawn(merge(streams, no_new_streams, out));
+    task::spawn(merge(
+        streams,
+        no_new_streams,
+        out,
+        Patience::for_tasks(request.follow),
+    ));
     merged
 }
 
@@ -121,9 +128,7 @@ async fn read_task_logs(
 
         for container in unread_containers(&containers, task, &progress.finished) {
             let request = progress.resume(&container.name, &request);
-            let result = engine
-                .container_logs(owner, &container, &request, &out)
-                .await;
+            let result = read_container(&engine, owner, &container, request, &out).await;
 
             if let Err(error) = &result {
                 let reason = format!(
@@ -138,6 +143,63 @@ async fn read_task_logs(
         // `tail` does not apply to containers that start later.
         request.tail = None;
     }
+}
+
+/// Sends the selected lines of one container.
+async fn read_container(
+    engine: &AnyEngine,
+    owner: ContainerOwner,
+    container: &ObservedContainer,
+    mut request: LogRequest,
+    out: &mpsc::Sender<LogItem>,
+) -> Result<(), OpError> {
+    let Some(count) = request.filtered_tail() else {
+        return engine.container_logs(owner, container, &request, out).await;
+    };
+
+    // The engine would cut the log before it is filtered, so all of it is read.
+    request.tail = None;
+    let past = LogRequest {
+        follow: false,
+        ..request.clone()
+    };
+    let (sender, lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
+    let reading = async move {
+        engine
+            .container_logs(owner, container, &past, &sender)
+            .await
+    };
+    let (result, last_items) = tokio::select! {
+        () = out.closed() => return Ok(()),
+        both = async { tokio::join!(reading, keep_last(lines, count)) } => both,
+    };
+    result?;
+
+    for item in last_items {
+        if let LogItem::Line(line) = &item {
+            request.since_ns = request.since_ns.max(line.at_ns + 1);
+        }
+        if out.send(item).await.is_err() {
+            return Ok(());
+        }
+    }
+
+    if !request.follow {
+        return Ok(());
+    }
+    engine.container_logs(owner, container, &request, out).await
+}
+
+/// Reads `items` to their end, and returns the last `count` of them.
+async fn keep_last(mut items: LogStream, count: u64) -> VecDeque<LogItem> {
+    let mut kept = VecDeque::new();
+    while let Some(item) = items.recv().await {
+        if kept.len() as u64 == count.min(MAX_FILTERED_TAIL) {
+            kept.pop_front();
+        }
+        kept.push_back(item);
+    }
+    kept
 }
 
 /// How far the logs of one task's containers have been read. The keys are container names.

@@ -1,7 +1,7 @@
 //! Merges time-ordered log streams into one.
 //!
 //! A followed stream does not signal when its backlog is complete. The merge therefore stops
-//! waiting for a stream after a short idle time, until that stream produces another item.
+//! waiting for such a stream after a short idle time, until that stream produces another item.
 
 use super::{LogItem, LogStream};
 use std::future::poll_fn;
@@ -10,11 +10,41 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-/// How long to wait for a stream's first item. A connection to its node may have to be opened
-/// first.
-const FIRST_ITEM_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for each later item.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a merge waits for a stream whose next item may be the oldest.
+#[derive(Clone, Copy)]
+pub struct Patience {
+    first_item: Duration,
+    later_item: Duration,
+}
+
+impl Patience {
+    /// For streams that end. A search may read for a long time between two matches.
+    const COMPLETE: Self = Self {
+        first_item: Duration::from_secs(120),
+        later_item: Duration::from_secs(120),
+    };
+
+    /// Returns the patience for the tasks of this node.
+    pub fn for_tasks(follow: bool) -> Self {
+        Self::unless_complete(follow, Duration::from_millis(500))
+    }
+
+    /// Returns the patience for nodes. It covers a new connection and the node's own merge.
+    pub fn for_nodes(follow: bool) -> Self {
+        Self::unless_complete(follow, Duration::from_millis(1_500))
+    }
+
+    fn unless_complete(follow: bool, first_item: Duration) -> Self {
+        if !follow {
+            return Self::COMPLETE;
+        }
+
+        Self {
+            first_item,
+            later_item: Duration::from_millis(200),
+        }
+    }
+}
 
 /// One input of the merge.
 struct Source {
@@ -97,6 +127,7 @@ pub async fn merge(
     sources: Vec<LogStream>,
     mut new_streams: mpsc::UnboundedReceiver<LogStream>,
     out: mpsc::Sender<LogItem>,
+    patience: Patience,
 ) {
     let mut sources: Vec<Source> = sources.into_iter().map(Source::new).collect();
     let mut accepts_new_streams = true;
@@ -121,7 +152,7 @@ pub async fn merge(
             continue;
         }
 
-        let wait = max_wait(&sources);
+        let wait = max_wait(&sources, patience);
         tokio::select! {
             () = out.closed() => return,
             stream = new_streams.recv(), if accepts_new_streams => match stream {
@@ -135,14 +166,14 @@ pub async fn merge(
 }
 
 /// Returns how long the merge waits for the sources that have no item.
-fn max_wait(sources: &[Source]) -> Duration {
+fn max_wait(sources: &[Source], patience: Patience) -> Duration {
     let awaits_first_item = sources
         .iter()
         .any(|source| source.is_awaited() && !source.has_produced);
     if awaits_first_item {
-        FIRST_ITEM_TIMEOUT
+        patience.first_item
     } else {
-        IDLE_TIMEOUT
+        patience.later_item
     }
 }
 
@@ -198,7 +229,7 @@ mod tests {
     fn spawn_merge(sources: Vec<LogStream>) -> (mpsc::UnboundedSender<LogStream>, LogStream) {
         let (new_streams, receiver) = mpsc::unbounded_channel();
         let (out, merged) = mpsc::channel(4);
-        tokio::spawn(merge(sources, receiver, out));
+        tokio::spawn(merge(sources, receiver, out, Patience::for_nodes(true)));
         (new_streams, merged)
     }
 
@@ -235,7 +266,7 @@ mod tests {
             assert_eq!(next(&mut merged).await, Some(time));
         }
         assert!(
-            began.elapsed() <= FIRST_ITEM_TIMEOUT + IDLE_TIMEOUT,
+            began.elapsed() <= Duration::from_secs(2),
             "{:?}",
             began.elapsed()
         );
@@ -266,5 +297,34 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(5), first.closed())
             .await
             .expect("the source is closed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_search_keeps_lines_in_order() {
+        let line_at = |at_ns| {
+            LogItem::Line(crate::logs::LogLine {
+                task: peer_model::ids::TaskId::from_u128(1),
+                stderr: false,
+                at_ns,
+                text: Vec::new(),
+            })
+        };
+        let (fast, fast_stream) = mpsc::channel(1);
+        let (slow, slow_stream) = mpsc::channel(1);
+        let (out, mut merged) = mpsc::channel(2);
+        let (_, no_new_streams) = mpsc::unbounded_channel();
+        let streams = vec![fast_stream, slow_stream];
+        tokio::spawn(merge(
+            streams,
+            no_new_streams,
+            out,
+            Patience::for_nodes(false),
+        ));
+
+        fast.send(line_at(2)).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        slow.send(line_at(1)).await.unwrap();
+
+        assert_eq!(merged.recv().await, Some(line_at(1)));
     }
 }

@@ -1,26 +1,27 @@
 //! Container logs of any task on any node, as one time-ordered stream.
 //!
 //! `local` reads from the local engine, `remote` requests logs from another node over a QUIC
-//! stream, [`merge()`] combines streams, and `reader` opens those of a service. An unreachable node
-//! produces one error item and does not affect other nodes' lines.
+//! stream, `merge` combines streams, and `reader` opens those of a stack, a service or a task. An
+//! unreachable node produces one error item and does not affect other nodes' lines. Each node
+//! filters its lines before it sends them.
 //!
-//! This module does no authorization. Every API client and every member can read the logs of every
-//! task.
+//! This module does no authorization.
 
 mod local;
 mod merge;
 mod reader;
 mod remote;
 
-pub use merge::merge;
-pub use peer_engine::logs::{LogItem, LogLine, LogRequest};
-pub use reader::{LogReader, LogTarget, read_service};
+use merge::{Patience, merge};
+pub use peer_engine::logs::{LogItem, LogLine, LogPattern, LogRequest};
+pub use reader::{LogOrigin, LogReader, LogTarget};
 
 use peer_engine::AnyEngine;
 use peer_io_util::task;
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
-use peer_transport::Net;
+use peer_transport::stream::StreamKind;
+use peer_transport::{Net, RecvStream, SendStream};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
@@ -34,6 +35,9 @@ const MAX_LINE_BYTES: usize = 256 * 1024;
 const MAX_REMOTE_READERS: usize = 128;
 /// Maximum number of tasks in one request.
 const MAX_TASKS: usize = 50_000;
+
+/// The largest [`LogRequest::filtered_tail`]. A node holds that many lines of each container.
+pub const MAX_FILTERED_TAIL: u64 = 100_000;
 
 /// A time-ordered stream of log items.
 pub type LogStream = mpsc::Receiver<LogItem>;
@@ -73,19 +77,18 @@ impl LogService {
         }
     }
 
-    /// Serves a log stream of a full node.
-    pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
+    /// Serves a full node's stream of the kind `Logs` or `LogSearch`.
+    pub async fn serve(&self, kind: StreamKind, send: SendStream, recv: RecvStream) {
         let Ok(_permit) = self.remote_readers.try_acquire() else {
             return;
         };
 
-        tokio::select! {
-            () = remote::serve(self, send, recv) => {}
-            () = self.stop.cancelled() => {}
-        }
+        let serving = remote::serve(self, kind, send, recv);
+        self.stop.run_until_cancelled(serving).await;
     }
 
-    fn open_local(&self, request: LogRequest) -> LogStream {
+    /// Opens the logs of this node's tasks.
+    pub(crate) fn open_local(&self, request: LogRequest) -> LogStream {
         local::open(self.engine.clone(), self.owner, request)
     }
 }

@@ -1,16 +1,16 @@
-//! Reader for the logs of a service or a task, from all nodes that run its containers.
+//! Reader for the logs of a stack, a service or a task, from all nodes that run its containers.
 //!
 //! In follow mode, it adds new tasks and retries the nodes that have failed.
 
 mod node_state;
 
-use super::{LogItem, LogLine, LogRequest, LogSource, LogStream, merge};
+use super::{LogItem, LogLine, LogRequest, LogSource, LogStream, Patience, merge};
 use crate::agent_handle::AgentHandle;
-use crate::{OperationError, Selection, Snapshot, SnapshotScope};
+use crate::{Selection, Snapshot, SnapshotScope};
 use node_state::{NodeStreamState, hold_while_open};
 use peer_core::view::{NodeView, TaskView};
 use peer_io_util::task;
-use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, PublicId, TaskId};
 use peer_model::nodes::Liveness;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,35 +26,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Capacity of the channels toward the client.
 const QUEUE_CAPACITY: usize = 64;
 
-/// Opens the merged logs of a service's tasks. The task list of `request` must be empty.
-///
-/// # Errors
-/// Fails if the service does not exist or the agent has stopped.
-pub async fn read_service(
-    agent: AgentHandle,
-    source: Arc<dyn LogSource>,
-    service: ServiceId,
-    request: LogRequest,
-) -> Result<LogStream, OperationError> {
-    let snapshot = agent
-        .select(SnapshotScope::ALL, Selection::service(service))
-        .await?;
-    let mut services = snapshot.services.iter();
-    let Some(view) = services.find(|view| view.service.id == service) else {
-        return Err(OperationError::NotFound(format!(
-            "service {service} not found"
-        )));
-    };
-
-    let target = LogTarget::Service(view.service.public_id());
-    let reader = LogReader::new(target, request, agent, source);
-    // The items need no encoding. The token is never cancelled: dropping the stream ends the read.
-    Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
-}
-
 /// The tasks whose logs are read.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub enum LogTarget {
+    /// All tasks of the stack with this name, including those of its hooks and commands.
+    Stack(String),
     /// All tasks of a service.
     Service(PublicId),
     /// One task.
@@ -62,10 +38,30 @@ pub enum LogTarget {
 }
 
 impl LogTarget {
-    fn includes(self, view: &TaskView) -> bool {
+    /// Returns the selection for a snapshot that has the target's tasks.
+    pub fn selection(&self) -> Selection {
         match self {
-            LogTarget::Service(id) => view.service_id == id,
-            LogTarget::Task(id) => view.task.id == id,
+            Self::Stack(name) => Selection::stack(name),
+            Self::Service(id) => Selection::service(id),
+            Self::Task(id) => Selection::Tasks([*id].into()),
+        }
+    }
+
+    /// Returns whether a snapshot of the [selection](Self::selection) has the target.
+    pub fn exists_in(&self, snapshot: &Snapshot) -> bool {
+        let mut services = snapshot.services.iter();
+        match self {
+            Self::Stack(name) => services.any(|view| view.spec.stack() == Some(name)),
+            Self::Service(id) => services.any(|view| view.service.public_id() == *id),
+            Self::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == *id),
+        }
+    }
+
+    fn includes(&self, view: &TaskView) -> bool {
+        match self {
+            Self::Stack(name) => view.spec.as_ref().and_then(|it| it.stack()) == Some(name),
+            Self::Service(id) => view.service_id == *id,
+            Self::Task(id) => view.task.id == *id,
         }
     }
 }
@@ -81,14 +77,17 @@ pub struct LogReader {
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, NodeStreamState>,
     /// The tasks whose logs were already requested.
-    tasks: BTreeMap<TaskId, TaskOrigin>,
+    tasks: BTreeMap<TaskId, LogOrigin>,
 }
 
 /// The node and the service of a task.
-#[derive(Clone, Copy)]
-struct TaskOrigin {
-    node: NodeId,
-    service: PublicId,
+pub struct LogOrigin {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's hostname.
+    pub hostname: String,
+    /// The service's id.
+    pub service: PublicId,
 }
 
 /// A request that is about to be sent to one node.
@@ -117,12 +116,12 @@ impl LogReader {
         }
     }
 
-    /// Starts to read the tasks in `snapshot`. `encode` receives each item with the node and the
-    /// service of its task. Dropping the receiver cancels the read.
+    /// Starts to read the tasks in `snapshot`. `encode` receives each item with its origin.
+    /// Dropping the receiver cancels the read.
     pub fn spawn<T: Send + 'static>(
         self,
         snapshot: Snapshot,
-        encode: impl Fn(LogItem, NodeId, PublicId) -> T + Send + 'static,
+        encode: impl Fn(LogItem, &LogOrigin) -> T + Send + 'static,
         stop: CancellationToken,
     ) -> mpsc::Receiver<T> {
         let (frames, receiver) = mpsc::channel(QUEUE_CAPACITY);
@@ -133,7 +132,7 @@ impl LogReader {
     async fn run<T>(
         mut self,
         snapshot: Snapshot,
-        encode: impl Fn(LogItem, NodeId, PublicId) -> T,
+        encode: impl Fn(LogItem, &LogOrigin) -> T,
         frames: mpsc::Sender<T>,
         stop: CancellationToken,
     ) {
@@ -143,10 +142,11 @@ impl LogReader {
         let (out, mut items) = mpsc::channel(QUEUE_CAPACITY);
         let initial_streams = self.open_streams(&snapshot, self.request.tail);
         drop(snapshot);
-        task::spawn(merge(initial_streams, new_stream_receiver, out));
+        let patience = Patience::for_nodes(self.request.follow);
+        task::spawn(merge(initial_streams, new_stream_receiver, out, patience));
 
         // The merge ends when its streams have ended and this sender is dropped. The sender is
-        // therefore kept only in follow mode, and only while the service or task exists.
+        // therefore kept only in follow mode, and only while the target exists.
         let mut new_streams = self.request.follow.then_some(new_streams);
         let mut next_poll = Instant::now() + POLL_INTERVAL;
 
@@ -158,7 +158,7 @@ impl LogReader {
                     let Some(item) = item else { return };
                     let Some(origin) = self.record(&item) else { continue };
 
-                    let frame = encode(item, origin.node, origin.service);
+                    let frame = encode(item, origin);
                     if frames.send(frame).await.is_err() {
                         return;
                     }
@@ -182,27 +182,16 @@ impl LogReader {
         }
     }
 
-    /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
+    /// Opens streams for new tasks and recovered nodes. Returns `None` if the target is
     /// gone, or the agent has stopped.
     async fn open_new_streams(&mut self) -> Option<Vec<LogStream>> {
-        let selection = match self.target {
-            LogTarget::Service(id) => Selection::service(id),
-            LogTarget::Task(id) => Selection::Tasks([id].into()),
-        };
+        let selection = self.target.selection();
         let snapshot = self
             .agent
             .select(SnapshotScope::ALL, selection)
             .await
             .ok()?;
-
-        let exists = match self.target {
-            LogTarget::Service(id) => snapshot
-                .services
-                .iter()
-                .any(|view| view.service.public_id() == id),
-            LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
-        };
-        if !exists {
+        if !self.target.exists_in(&snapshot) {
             return None;
         }
 
@@ -243,7 +232,7 @@ impl LogReader {
     /// ones as requested.
     fn collect_requests(&mut self, snapshot: &Snapshot) -> BTreeMap<NodeId, NodeRequest> {
         let mut requests = BTreeMap::new();
-        let target = self.target;
+        let target = &self.target;
 
         for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
             // An unassigned task has no logs.
@@ -253,8 +242,9 @@ impl LogReader {
             let is_alive = |node: &NodeView| node.liveness == Liveness::Alive;
             let is_retry = state.is_retry_due() && snapshot.node(node).is_some_and(is_alive);
 
-            let origin = TaskOrigin {
+            let origin = LogOrigin {
                 node,
+                hostname: snapshot.hostname(node),
                 service: view.service_id,
             };
             let was_requested = self.tasks.insert(view.task.id, origin).is_some();
@@ -297,9 +287,9 @@ impl LogReader {
 
     /// Updates the state of the item's node, and returns the item's origin. Returns `None` for a
     /// repeated error or an unknown task.
-    fn record(&mut self, item: &LogItem) -> Option<TaskOrigin> {
+    fn record(&mut self, item: &LogItem) -> Option<&LogOrigin> {
         let (LogItem::Line(LogLine { task, .. }) | LogItem::Error { task, .. }) = item;
-        let origin = *self.tasks.get(task)?;
+        let origin = self.tasks.get(task)?;
 
         let state = self.nodes.entry(origin.node).or_default();
         match item {
@@ -338,6 +328,7 @@ mod tests {
             since_ns: 0,
             until_ns: 0,
             tail: Some(0),
+            pattern: None,
         };
 
         NodeStreamState::default().resume(&mut request, 7);

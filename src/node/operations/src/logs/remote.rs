@@ -5,9 +5,12 @@
 //!
 //! The *client* is the node that requests the logs. It passes them on to an *API client*.
 
-use super::{LogItem, LogRequest, LogService, MAX_LINE_BYTES, MAX_TASKS};
+use super::{LogItem, LogPattern, LogRequest, LogService, MAX_LINE_BYTES, MAX_TASKS};
+use peer_engine::logs::MAX_PATTERN_BYTES;
 use peer_model::ids::NodeId;
-use peer_transport::stream::{Client, FrameLimits, NO_TIMEOUT, Protocol, Server, StreamKind};
+use peer_transport::stream::{
+    Client, FrameLimits, NO_TIMEOUT, Protocol, Server, StreamError, StreamKind,
+};
 use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -35,6 +38,21 @@ impl Protocol for LogProtocol {
     type Response = LogResponse;
 }
 
+/// The protocol of a log stream with a pattern, which follows the request.
+struct SearchProtocol;
+
+impl Protocol for SearchProtocol {
+    const KIND: StreamKind = StreamKind::LogSearch;
+    const REQUEST_LIMITS: FrameLimits = FrameLimits {
+        max_bytes: LogProtocol::REQUEST_LIMITS.max_bytes + MAX_PATTERN_BYTES,
+        ..LogProtocol::REQUEST_LIMITS
+    };
+    const RESPONSE_LIMITS: FrameLimits = LogProtocol::RESPONSE_LIMITS;
+
+    type Request = (LogRequest, String);
+    type Response = LogResponse;
+}
+
 #[derive(Serialize, Deserialize)]
 enum LogResponse {
     Item(LogItem),
@@ -54,9 +72,18 @@ pub(super) async fn fetch(
         return;
     };
 
+    let receiving = async {
+        let Some(pattern) = &request.pattern else {
+            return receive_items::<LogProtocol>(net, node, addr, &request, &out).await;
+        };
+
+        let search = (request.clone(), pattern.as_str().to_owned());
+        receive_items::<SearchProtocol>(net, node, addr, &search, &out).await
+    };
+
     let reason = tokio::select! {
         () = out.closed() => return,
-        result = receive_items(net, node, addr, &request, &out) => match result {
+        result = receiving => match result {
             Ok(()) => return,
             Err(error) => error.to_string(),
         },
@@ -66,19 +93,20 @@ pub(super) async fn fetch(
     let _ = out.send(LogItem::Error { task, reason }).await;
 }
 
-async fn receive_items(
+async fn receive_items<P: Protocol<Response = LogResponse>>(
     net: &Net,
     node: NodeId,
     addr: SocketAddr,
-    request: &LogRequest,
+    request: &P::Request,
     out: &mpsc::Sender<LogItem>,
 ) -> io::Result<()> {
-    let mut client = Client::<LogProtocol>::open(net, node, addr).await?;
+    let mut client = Client::<P>::open(net, node, addr).await?;
     client.send(request).await?;
 
     loop {
-        let response = client.receive().await.map_err(|error| {
-            io::Error::other(format!("the connection to the node failed: {error}"))
+        let response = client.receive().await.map_err(|error| match error {
+            StreamError::Closed => io::Error::other("its agent is too old, too busy or stopping"),
+            error => io::Error::other(format!("the connection to the node failed: {error}")),
         })?;
         let LogResponse::Item(item) = response else {
             return Ok(());
@@ -91,16 +119,34 @@ async fn receive_items(
 }
 
 /// Sends the requested logs until they end or the client is gone.
-pub(super) async fn serve(logs: &LogService, send: SendStream, recv: RecvStream) {
+pub(super) async fn serve(logs: &LogService, kind: StreamKind, send: SendStream, recv: RecvStream) {
+    if kind == StreamKind::Logs {
+        return send_items::<LogProtocol>(logs, send, recv, Some).await;
+    }
+
+    send_items::<SearchProtocol>(logs, send, recv, |(request, pattern)| {
+        let pattern = Some(LogPattern::new(&pattern).ok()?);
+        Some(LogRequest { pattern, ..request })
+    })
+    .await;
+}
+
+async fn send_items<P: Protocol<Response = LogResponse>>(
+    logs: &LogService,
+    send: SendStream,
+    recv: RecvStream,
+    parse: fn(P::Request) -> Option<LogRequest>,
+) {
     // This future completes when the client drops its end of the stream (QUIC's STOP_SENDING), even
     // while there are no logs to send. It can also complete after this side finishes the stream.
     let client_gone = send.stopped();
     tokio::pin!(client_gone);
 
-    let mut server = Server::<LogProtocol>::new(send, recv);
-    let Ok(request) = server.receive().await else {
+    let mut server = Server::<P>::new(send, recv);
+    let Some(request) = server.receive().await.ok().and_then(parse) else {
         return;
     };
+
     if request.tasks.is_empty() || request.tasks.len() > MAX_TASKS {
         return;
     }
@@ -149,6 +195,7 @@ mod tests {
             since_ns: 1_001,
             until_ns: 1_002,
             tail: Some(1_003),
+            pattern: None,
         };
         let items = [
             (
@@ -174,6 +221,7 @@ mod tests {
         ];
         peer_golden::check("log-stream.txt", |golden| {
             golden.value("LogRequest-follow", &request);
+            golden.value("LogSearch", &(request.clone(), "a|b".to_owned()));
             // One sample cannot distinguish the order of three flags.
             golden.value(
                 "LogRequest-stdout",

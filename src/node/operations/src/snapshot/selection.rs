@@ -42,6 +42,12 @@ impl Selection {
         Self::Services(vec![reference.to_string()])
     }
 
+    /// Selects the services of a stack, and the jobs that they own.
+    pub fn stack(name: &str) -> Self {
+        let name = name.to_owned();
+        Self::FilteredServices(Box::new(move |_, spec| spec.stack() == Some(&name)))
+    }
+
     /// Selects the node with this id, hostname or id prefix.
     pub fn node(reference: &str) -> Self {
         Self::Nodes(vec![reference.to_owned()])

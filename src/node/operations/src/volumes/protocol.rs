@@ -18,7 +18,9 @@
 use super::VolumeError;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use peer_engine::volumes::{LocalVolume, PreCopyRole, SnapshotHeader, SnapshotId, VolumeSettings};
+use peer_engine::volumes::{
+    Lineage, LocalVolume, PreCopyRole, SnapshotHeader, SnapshotId, VolumeSettings,
+};
 use peer_model::backups::RepositoryAccess;
 use peer_model::ids::NodeId;
 use peer_model::nodes::disk::DiskSpace;
@@ -112,6 +114,11 @@ pub enum Request {
     },
     /// Requests one archive for each of these volumes, all from one snapshot of their primary.
     ReadSnapshot(Vec<String>),
+    /// Requests [`Message::Lineage`] for the named volume.
+    Lineage(String),
+    /// Reports the part of the named volume in a move that has succeeded. The response is an empty
+    /// [`Message::Volumes`].
+    SetLineage(String, Lineage),
 }
 
 /// The parameters of [`Request::Snapshot`]. The server rejects them unless its bindings have the
@@ -200,6 +207,8 @@ pub enum Message {
     Snapshot(SnapshotHeader),
     /// This standby has the requested snapshot on disk.
     CaughtUp(CopyId),
+    /// The volume's lineage, if it has one that still holds.
+    Lineage(Option<Lineage>),
 }
 
 /// The size and the checksum of an archive.
@@ -544,6 +553,17 @@ mod tests {
                 },
             ),
             ("ReadSnapshot", Request::ReadSnapshot(vec!["data".into()])),
+            ("Lineage", Request::Lineage("data".into())),
+            (
+                "SetLineage",
+                Request::SetLineage(
+                    "data".into(),
+                    Lineage {
+                        origin: peer_model::time::WallTime(1_010),
+                        is_outdated: true,
+                    },
+                ),
+            ),
         ];
         let user = VolumeUser {
             container: "web.1".into(),
@@ -574,6 +594,7 @@ mod tests {
                 }),
             ),
             ("CaughtUp", Message::CaughtUp(CopyId(1_009))),
+            ("Lineage", Message::Lineage(None)),
             ("Progress", Message::Progress(1_003)),
             (
                 "End",

@@ -120,6 +120,8 @@ impl Session<'_> {
             | Request::Commit(name)
             | Request::Measure(name)
             | Request::Unstage(name)
+            | Request::Lineage(name)
+            | Request::SetLineage(name, _)
             | Request::Read { name, .. }
             | Request::ReadWithPreCopy { name, .. }
             | Request::Write(WriteRequest { name, .. })
@@ -153,6 +155,13 @@ impl Session<'_> {
                     unreadable: survey.unreadable,
                     space: volumes.space(&name).await,
                 }))
+            }
+            Request::Lineage(name) => Ok(Message::Lineage(
+                volumes.lineage(&name, MEASURE_TIME).await?,
+            )),
+            Request::SetLineage(name, lineage) => {
+                volumes.set_lineage(&name, lineage).await?;
+                Ok(acknowledgement())
             }
             Request::CheckPreCopy(role) => {
                 let obstacle = volumes.pre_copy_obstacle(role).await?;
@@ -303,8 +312,8 @@ pub(super) fn needs_staging(existing: &LocalVolume, has_source: bool) -> bool {
         return existing.copy != Some(CopyState::Unused);
     }
 
-    // The volume may hold the only copy of its data, so a failed upload must not change it.
-    !has_source
+    // A failed transfer must not cost the existing data, which may then be the only copy.
+    existing.copy.is_none() || !has_source
 }
 
 /// Returns the response to a request that has succeeded and has no result.

@@ -64,6 +64,9 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The unfinished step of a pre-start hook that the service waits for, in words.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_awaited_step: Option<String>,
+    /// The state in one word. It is present if the request has `status=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_state: Option<crate::ServiceState>,
     /// The latest canary release, without its samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_canary: Option<CanaryStatus>,

@@ -15,6 +15,8 @@
 //! | `GET /{name}/releases` | | A list of [`ReleaseSummary`], oldest first |
 //! | `GET /{name}/releases/{number}` | | [`ReleaseStatus`] |
 //! | `GET /{name}/releases/{number}/manifest` | | [`Manifest`] |
+//! | `GET /{name}/logs` | | Docker's stream of log lines |
+//! | `GET /{name}/stats` | | [`crate::StackStats`] |
 //! | `GET /{name}/variables` | | [`StackVariables`] |
 //! | `POST /{name}/variables` | [`StackVariables`] | 204 |
 
@@ -58,7 +60,7 @@ string_enum! {
         Deploying = "deploying",
         /// All services have converged.
         Running = "running",
-        /// A service has not converged, or has failed.
+        /// A service has not converged, or it or the last run of its schedule has failed.
         Degraded = "degraded",
         /// The stack has variables or releases, but no service.
         Empty = "empty",

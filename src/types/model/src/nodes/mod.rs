@@ -19,6 +19,9 @@ use std::net::SocketAddr;
 /// it.
 pub const SSH_LABEL: &str = "peer.ssh";
 
+/// `peer cluster reboot` sets this on each node until it has finished with it.
+pub const REBOOT_LABEL: &str = "peer.reboot";
+
 /// A node's description of itself. Only that node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {

@@ -24,6 +24,13 @@ pub fn with_image(spec_json: &str, image: &str) -> String {
     })
 }
 
+/// Sets the counter whose change replaces all tasks.
+pub fn with_force_update(spec_json: &str, count: u64) -> String {
+    edit(spec_json, |spec| {
+        spec["TaskTemplate"]["ForceUpdate"] = json!(count)
+    })
+}
+
 /// Replaces every reference to one of the secrets or configs in `old` with a reference to `new`,
 /// given as id and name. The path, owner and permissions of each file do not change.
 pub fn with_replaced_file_refs(

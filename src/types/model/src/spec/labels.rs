@@ -16,7 +16,7 @@ use super::{
     STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backups,
 };
 use crate::https::TLS_LABEL;
-use crate::nodes::SSH_LABEL;
+use crate::nodes::{REBOOT_LABEL, SSH_LABEL};
 use peer_api_types::Warning;
 use resemblance::Resemblance;
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ const CONTAINER_LABELS: [&str; 1] = [DOCKER_SOCKET_LABEL];
 /// Those that peer also reads from a volume.
 const VOLUME_LABELS: [&str; 1] = [STATELESS_LABEL];
 /// The labels that peer reads from a node.
-const NODE_LABELS: [&str; 2] = [SSH_LABEL, TLS_LABEL];
+const NODE_LABELS: [&str; 3] = [REBOOT_LABEL, SSH_LABEL, TLS_LABEL];
 
 impl ServiceSpec {
     /// Returns a warning for each unknown key with peer's prefix among the service's labels.

@@ -59,7 +59,7 @@ pub use defaults::{
 pub use devices::HardwareAccess;
 pub use diff::{differences, equal_ignoring_empty, migrate_networks};
 pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
-pub use edit::{with_image, with_replaced_file_refs, with_replicas};
+pub use edit::{with_force_update, with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
 pub use https::{
     AuthService, PlainHttp, Protection, ProxyRoute, ROUTE_LABEL_PREFIX, RULES_SINCE, RateLimit,

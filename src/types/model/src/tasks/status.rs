@@ -253,6 +253,9 @@ pub const ERROR_MACHINE_SHUTDOWN: &str = "stopped because the machine shut down"
 /// leader. Such a task must never run at the same time as its replacement.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
 
+/// The end of the error of an attempt that the kernel has killed for lack of memory.
+pub const ERROR_OUT_OF_MEMORY: &str = "killed: out of memory";
+
 /// Returns true unless `error` shows that an attempt ended for a reason outside its container.
 ///
 /// This is also true for an empty `error`, so the caller must check the attempt's phase.

@@ -14,6 +14,7 @@ use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::services::rollout::{Rollout, RolloutState};
 use peer_model::time::{Now, WallTime};
+use peer_store::Store;
 
 impl ServiceValidator<'_> {
     /// Returns the revision to which a rollback returns after an update of `service`.
@@ -45,18 +46,9 @@ impl ServiceValidator<'_> {
         service.current
     }
 
-    /// Returns the stable revision of a canary release that is still going through its traffic
-    /// steps. It is the rollback target, even if the service was scaled or updated again since the
-    /// release began.
+    /// See [`stable_revision`].
     pub(in crate::services) fn stable_revision(&self, service: &Service) -> Option<RevisionId> {
-        let rollout = self.store.rollout(service.id)?;
-        if rollout.active_canary().is_none() || service.rolled_back {
-            return None;
-        }
-
-        rollout
-            .from
-            .filter(|from| !service.is_revision_of_predecessor(*from))
+        stable_revision(service, self.store)
     }
 
     /// Returns the rollout of the service's current revision, if it has started.
@@ -118,4 +110,18 @@ impl ServiceValidator<'_> {
             .map(|revision| revision.id.number())
             .collect()
     }
+}
+
+/// Returns the stable revision of a canary release that is still going through its traffic steps.
+/// It is the rollback target, even if the service was scaled or updated again since the release
+/// began.
+pub(in crate::services) fn stable_revision(service: &Service, store: &Store) -> Option<RevisionId> {
+    let rollout = store.rollout(service.id)?;
+    if rollout.active_canary().is_none() || service.rolled_back {
+        return None;
+    }
+
+    rollout
+        .from
+        .filter(|from| !service.is_revision_of_predecessor(*from))
 }

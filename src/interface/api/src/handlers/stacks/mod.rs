@@ -30,6 +30,17 @@ pub async fn inspect(api: &Api, stack: &str) -> ApiResult {
     .await
 }
 
+/// Handles `GET /peer/stacks/NAME/stats`.
+pub async fn stats(api: &Api, stack: &str) -> ApiResult {
+    let node_stats = api.deps.node_stats.as_ref().ok_or(RequestError::Stopping)?;
+    let stats = node_stats.of_stack(stack).await?;
+    if stats.services.is_empty() {
+        return Err(RequestError::from(StackError::NoStack(stack.to_owned())).into());
+    }
+
+    response::ok(&stats)
+}
+
 /// Handles `GET /peer/stacks/NAME/releases`.
 pub async fn history(api: &Api, stack: &str) -> ApiResult {
     read(api, stack, |core, stack| match core.query().stack(stack) {

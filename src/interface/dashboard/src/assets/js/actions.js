@@ -22,19 +22,28 @@ function showToast(tone, text) {
 }
 
 // Ignores repeated clicks during the request. Disabling the button instead would take the focus from it.
-async function send(state, body) {
+//
+// `question` is a text to confirm first, or a function that loads one. The action has none if that is empty.
+async function send(state, body, question) {
   if (state.isSending) return;
   state.isSending = true;
   scheduleRender();
   try {
-    const { warnings } = await post("actions", body);
-    if (warnings.length) showToast("warn", warnings.join("; "));
-    else showToast("good", "Change accepted.");
+    const text = typeof question === "function" ? await question() : question;
+    if (!text || confirm(text)) await submit(state, body);
   } catch (error) {
-    showToast("bad", error.message);
+    const doubt = error.isUnanswered ? ". The change may or may not have been made." : "";
+    showToast("bad", error.message + doubt);
   }
   state.isSending = false;
   scheduleRender();
+}
+
+async function submit(state, body) {
+  const { warnings } = await post("actions", body);
+  state.edit = undefined;
+  if (warnings.length) showToast("warn", `Change accepted, but ${warnings.join("; ")}`);
+  else showToast("good", "Change accepted.");
 }
 
 /** Explains how to get `role`, unless the viewer has it. `purpose` completes "To ...". */
@@ -46,29 +55,33 @@ export function roleHint(role, purpose) {
   return h("p.note", { "data-icon": "lock" }, text);
 }
 
-/** A button that sends `body`, after the user confirms `question` if there is one. `variant` is "primary" or "danger". */
-export function actionButton({ label, icon, variant, command, question, body }) {
+/**
+ * A button that sends `body`, after the user confirms `question` if there is one. `variant` is "primary" or "danger".
+ * @param {Record<string, any>} control
+ */
+export function actionButton({ label, icon, variant, command, question, body, disabled }) {
   const state = viewState(`action ${label}`);
   return h(
     "button",
     {
       type: "button",
       title: command,
-      disabled: !may("deploy"),
+      disabled: disabled || !may("deploy"),
       "aria-disabled": state.isSending && "true",
       "data-icon": icon,
       "data-variant": variant,
-      onclick: () => (!question || confirm(question)) && send(state, body),
+      onclick: () => send(state, body, question),
     },
     label,
   );
 }
 
 /**
- * A form with at most one `field`: { label, value, ...attributes }. `command` and `body` receive the field's text.
- * The field follows `value`, unless it holds an edit that has not been applied.
+ * A form with at most one `field`: { label, value, ...attributes }. `command` and `body` receive the field's text,
+ * trimmed. The field follows `value`, unless it holds an edit that has not been sent.
+ * @param {Record<string, any>} control
  */
-export function actionForm({ label, button, field, command, body, role = "deploy" }) {
+export function actionForm({ label, button, field, command, body, question, disabled, role = "deploy" }) {
   const state = viewState(`action ${label}`);
   const { label: fieldLabel, value, ...attributes } = field ?? {};
   if (state.edit === String(value)) state.edit = undefined;
@@ -76,8 +89,9 @@ export function actionForm({ label, button, field, command, body, role = "deploy
   const oninput = andRender((event) => (state.edit = event.target.value));
   const onsubmit = (event) => {
     event.preventDefault();
-    send(state, body(text()));
+    send(state, body(text().trim()), question);
   };
+  const isDisabled = disabled || !may(role);
   return h(
     "form.action",
     { key: label, "aria-label": label, onsubmit },
@@ -88,7 +102,7 @@ export function actionForm({ label, button, field, command, body, role = "deploy
           h("input", { ...attributes, required: true, oninput, onchange: oninput, properties: { value: text() } }),
         )
       : h("span.action-label", label),
-    h("button", { type: "submit", disabled: !may(role), "aria-disabled": state.isSending && "true" }, button),
-    h("code", command(text())),
+    h("button", { type: "submit", disabled: isDisabled, "aria-disabled": state.isSending && "true" }, button),
+    h("code", command(text().trim())),
   );
 }

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { formatCount } from "./format.js";
 import { model } from "./model.js";
+import { taskName } from "./status.js";
 import { andRender, viewState } from "./view.js";
 
 // A longer table shows the rest on request, which keeps updates fast in a large cluster.
@@ -14,6 +15,14 @@ export const href = (...segments) => "#/" + segments.map(encodeURIComponent).joi
 export const serviceLink = (name) => h("a", { href: href("service", name) }, name);
 export const stackLink = (name) => name && h("a", { href: href("stack", name) }, name);
 export const nodeLink = (id) => model.node.has(id) && h("a", { href: href("node", id) }, model.node.get(id).name);
+export const taskLink = (task) => h("a", { href: href("task", task.id) }, taskName(task));
+export const runLink = (job, number) => h("a", { href: href("run", job, number) }, `${job} #${number}`);
+
+/** A link to the node with this hostname, or only the name if the cluster has no such node. */
+export function hostLink(name) {
+  const node = model.node.values().find((node) => node.name === name);
+  return node ? nodeLink(node.id) : name;
+}
 
 const statusAttributes = ({ tone, icon }) => ({ "data-tone": tone, "data-icon": icon });
 
@@ -29,8 +38,11 @@ export const tag = (text) => h("span.tag", text);
 export const inline = (items) => items.some(Boolean) && h("span.inline", items);
 
 // The agent's messages put commands in backticks.
-const withCode = (text) =>
-  typeof text === "string" ? text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part)) : text;
+function withCode(text) {
+  if (Array.isArray(text)) return text.map(withCode);
+  if (typeof text !== "string") return text;
+  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
+}
 
 /** A message across the page. The label of `status` is its title. */
 export const banner = (status, text, attributes = {}, aside = null) =>
@@ -54,6 +66,13 @@ export function pageHeader({ title, parent, badges, description, actions }) {
     actions && h("div.page-actions", actions),
     description && h("p.page-description", description),
   );
+}
+
+/** The links to the `tabs` of the view at `segments`. Each tab has a `label` and the `path` below the view. */
+export function tabLinks(label, segments, tabs, current) {
+  const link = (tab) =>
+    h("a", { href: href(...segments, ...tab.path), "aria-current": tab === current && "page" }, tab.label);
+  return h("nav.tabs", { "aria-label": label }, tabs.map(link));
 }
 
 /** A titled section. `part` names it for styles and tests. */

@@ -42,6 +42,17 @@ const formatDate = new Intl.DateTimeFormat(undefined, { dateStyle: "medium" }).f
 export const formatTime = (ms) =>
   new Date(ms).toDateString() === new Date().toDateString() ? formatClock(ms) : `${formatDate(ms)} ${formatClock(ms)}`;
 
+/** Formats a date and a time in the time zone `zone`, and names the zone. */
+export function formatZonedTime(ms, zone) {
+  const options = { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" };
+  // The browser may lack a zone that the agent has.
+  try {
+    return `${new Date(ms).toLocaleString(undefined, { ...options, timeZone: zone })} ${zone}`;
+  } catch {
+    return formatZonedTime(ms, "UTC");
+  }
+}
+
 /** Like `formatTime`, for a time in RFC 3339 format. An empty text stays empty. */
 export const formatTimestamp = (text) => text && formatTime(Date.parse(text));
 

@@ -4,13 +4,13 @@
 // after each change.
 
 import { hideToast } from "./actions.js";
-import { loadToken, loadViewer, token, viewer } from "./api.js";
-import { banner, card, emptyState, loading, pageHeader } from "./components.js";
+import { loadToken, token, viewer, wasLoginRejected } from "./api.js";
+import { banner, card, emptyState, loading, nodeLink, pageHeader } from "./components.js";
 import { conditionBanners } from "./conditions.js";
 import { h, patch } from "./dom.js";
 import { capitalize, formatTime } from "./format.js";
 import { connect, connection, model } from "./model.js";
-import { nodeName, status } from "./status.js";
+import { status } from "./status.js";
 import { closeView, scheduleRender, setRenderer } from "./view.js";
 import { clusterView } from "./views/cluster.js";
 import { eventsView } from "./views/events.js";
@@ -19,6 +19,7 @@ import { nodeView, votersView } from "./views/node.js";
 import { routesView } from "./views/routes.js";
 import { serviceView, servicesView } from "./views/service.js";
 import { stackView, stacksView } from "./views/stacks.js";
+import { runView, taskView } from "./views/task.js";
 import { volumesView } from "./views/volumes.js";
 
 // The view for the first segment of the URL's fragment, and the navigation link that it belongs to.
@@ -27,6 +28,8 @@ const ROUTES = new Map([
   ["node", [nodeView, "cluster"]],
   ["services", [servicesView, "services"]],
   ["service", [serviceView, "services"]],
+  ["task", [taskView, "services"]],
+  ["run", [runView, "services"]],
   ["stacks", [stacksView, "stacks"]],
   ["stack", [stackView, "stacks"]],
   ["routes", [routesView, "routes"]],
@@ -65,7 +68,7 @@ function render() {
     }
   }
   renderConnection();
-  patch(byId("notices"), notices());
+  patch(byId("notices"), [loginNotice(), notices()]);
   patch(byId("view"), model.cluster && connection.state !== "denied" ? view(...parameters) : placeholderView());
   const title = `${document.querySelector("h1").textContent} · peer`;
   if (document.title !== title) document.title = title;
@@ -74,7 +77,7 @@ function render() {
 function renderConnection() {
   document.body.dataset.link = byId("link").dataset.state = connection.state;
   patch(byId("link"), CONNECTION_LABELS[connection.state]);
-  patch(byId("summary"), model.cluster && [nodeName(model.cluster.self), describeViewer()]);
+  patch(byId("summary"), model.cluster && [nodeLink(model.cluster.self), describeViewer()]);
 }
 
 function describeViewer() {
@@ -95,6 +98,14 @@ function placeholderView() {
   };
   return [pageHeader({ title: "Dashboard" }), card({ part: "denied" }, emptyState(explanation))];
 }
+
+const loginNotice = () =>
+  wasLoginRejected &&
+  banner(
+    status("warn", "The agent has rejected this login", "lock"),
+    "Its token is wrong or has ended. To log in, open the link that `peer dashboard` prints.",
+    { "data-part": "login" },
+  );
 
 function notices() {
   if (connection.state === "lost") {
@@ -119,15 +130,19 @@ function lacksQuorum() {
   return Date.now() - quorumLostAt > QUORUM_WARNING_DELAY_MS;
 }
 
-addEventListener("hashchange", () => {
-  hideToast();
+// A new token may grant access, or be wrong.
+function followToken() {
   const previous = token;
   loadToken();
-  // A new token may grant access.
-  if (token !== previous) loadViewer();
-  if (connection.state === "denied") connect();
-  byId("main").focus({ preventScroll: true });
+  if (token !== previous || connection.state === "denied") connect();
   scheduleRender();
+}
+
+addEventListener("storage", followToken);
+addEventListener("hashchange", () => {
+  hideToast();
+  followToken();
+  byId("main").focus({ preventScroll: true });
 });
 
 // Following the link would replace the fragment, which holds the route.

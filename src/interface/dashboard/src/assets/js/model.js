@@ -1,11 +1,14 @@
 // The cluster state. The update stream sends a snapshot and then diffs, and `model` holds the result.
 
-import { follow, forgetToken, loadViewer, token } from "./api.js";
+import { follow, loadViewer, replaceToken, token } from "./api.js";
 
-const KINDS = ["node", "usage", "network", "volume", "service", "runs", "task"];
+const KINDS = ["node", "usage", "network", "volume", "service", "runs", "updates", "task"];
 const MAX_EVENTS = 500;
 
-/** The `cluster` entry, the `events` (newest first), and a map by id for each of `KINDS`. */
+/**
+ * The `cluster` entry, the `events` (newest first), and a map by id for each of `KINDS`.
+ * @type {Record<string, any>}
+ */
 export const model = { cluster: null, events: [], ...Object.fromEntries(KINDS.map((kind) => [kind, new Map()])) };
 
 /** The update stream. Its `state` is "connecting", "live", "lost" or "denied". */
@@ -21,10 +24,17 @@ const tasksByService = new Map();
 export const tasksOfNode = (id) => [...(tasksByNode.get(id)?.values() ?? [])];
 export const tasksOfService = (id) => [...(tasksByService.get(id)?.values() ?? [])];
 
-/** Follows the update stream until the agent denies access. */
+let following = new AbortController();
+
+/** Follows the update stream with the current token, until the agent denies access. */
 export function connect() {
+  following.abort();
+  following = new AbortController();
+  const { signal } = following;
+
   connection.state = "connecting";
   follow("stream", {
+    signal,
     onOpen() {
       Object.assign(connection, { state: "live", lastDataAt: Date.now() });
       model.events = [];
@@ -32,12 +42,16 @@ export function connect() {
     },
     onData: () => (connection.lastDataAt = Date.now()),
     onEvent: (name, data) => (name === "events" ? addEvents(data) : applyEntries(data, name === "snapshot")),
-    onClose(error) {
-      const isRejected = error.status === 401;
-      Object.assign(connection, { state: isRejected && !token ? "denied" : "lost", error: error.message });
-      // The token is from before a restart of the agent. Retry without it, because loopback reads need none.
-      if (isRejected) forgetToken();
-      return connection.state !== "denied";
+    async onClose(error) {
+      if (signal.aborted) return false;
+      if (error.status !== 401) return Object.assign(connection, { state: "lost", error: error.message });
+
+      // If there is no new token, the retry has none, because loopback reads need none.
+      if (error.token) return replaceToken(error.token);
+      if (token) return true;
+
+      Object.assign(connection, { state: "denied", error: error.message });
+      return false;
     },
   });
 }

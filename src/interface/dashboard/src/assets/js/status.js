@@ -1,4 +1,4 @@
-// The status of tasks, nodes, services and rollouts, derived from the model.
+// The labels, icons and colours for the states of tasks, nodes, services and rollouts, which the agent computes.
 //
 // A status has a `label`, an `icon` and a `tone`: "good", "busy", "warn", "bad" or "quiet". The tone selects the
 // colour. The label and the icon convey the same without colour.
@@ -20,25 +20,32 @@ export const isLive = (task) => task.desired === "ready" || task.desired === "ru
 export const taskName = (task) =>
   (model.service.get(task.service)?.name ?? task.job ?? "removed") + (task.slot === null ? "" : "." + task.slot);
 
+/** Returns the parts of `text`, with `showTask` of each task in place of its id. */
+export const withTasks = (text, showTask) =>
+  text.split(/\b([0-9a-z]{25})\b/).map((part) => (model.task.has(part) ? showTask(model.task.get(part)) : part));
+
 export const nodeName = (id) => model.node.get(id)?.name ?? id ?? "";
 
-export function taskStatus(task) {
-  if (isUnreachable(task)) return status("quiet", "unknown", "question");
-  if (task.phase === "failed" || task.phase === "rejected") return status("bad", task.phase);
-  if (hasEnded(task)) return status("quiet", task.phase);
-  if (task.phase === "starting") return status("busy", task.phase);
-  if (task.phase !== "running") return status("busy", task.phase, "clock");
-  const isStopping = task.desired === "shutdown" || task.desired === "remove";
-  return isStopping ? status("warn", "draining", "drain") : status("good", "running");
-}
+const TASK_LOOKS = {
+  unknown: ["quiet", "question"],
+  failed: ["bad"],
+  rejected: ["bad"],
+  complete: ["quiet"],
+  shutdown: ["quiet"],
+  starting: ["busy"],
+  draining: ["warn", "drain"],
+  running: ["good"],
+};
 
-// The last reported state of a task on an unreachable node may be out of date.
-const isUnreachable = (task) => !hasEnded(task) && ["down", "away"].includes(model.node.get(task.node)?.status);
+export function taskStatus({ state }) {
+  const [tone, icon] = TASK_LOOKS[state] ?? ["busy", "clock"];
+  return status(tone, state, icon);
+}
 
 /** Returns the remarks that qualify a task's status. */
 export const taskRemarks = (task) =>
   [
-    isUnreachable(task) && `last reported as ${task.phase}`,
+    task.state === "unknown" && `last reported as ${task.phase}`,
     task.attempt && `attempt ${task.attempt + 1}`,
     task.provisional && "provisional",
   ].filter(Boolean);
@@ -83,19 +90,47 @@ export function rolloutStatus({ rollout, canary }) {
   return rollout ? (ROLLOUT_STATUSES[rollout.state] ?? status("quiet", rollout.state)) : null;
 }
 
+const SERVICE_STATUSES = {
+  healthy: status("good", "Healthy"),
+  degraded: status("warn", "Degraded"),
+  unavailable: status("bad", "Unavailable"),
+  stopped: status("quiet", "No replicas"),
+  updating: ROLLOUT_STATUSES.updating,
+  update_paused: ROLLOUT_STATUSES.paused,
+  rolling_back: ROLLOUT_STATUSES.rollback_started,
+  rollback_paused: ROLLOUT_STATUSES.rollback_paused,
+  running: status("busy", "Running"),
+  scheduled: status("quiet", "Scheduled", "clock"),
+  suspended: status("quiet", "Suspended", "pause"),
+  completed: status("good", "Completed"),
+  failed: status("bad", "Failed"),
+};
+
 export function serviceStatus(service) {
-  if (isCanaryActive(service.canary) || hasOpenRollout(service)) return rolloutStatus(service);
-  if (service.mode.endsWith("job")) return service.running ? status("busy", "Running") : status("quiet", "Idle");
-  if (!service.desired) return status("quiet", "No replicas");
-  if (service.running >= service.desired) return status("good", "Healthy");
-  return service.running ? status("warn", "Degraded") : status("bad", "Unavailable");
+  if (service.state === "updating" && isCanaryActive(service.canary)) return rolloutStatus(service);
+  return SERVICE_STATUSES[service.state] ?? status("quiet", service.state);
 }
 
-/** Describes the progress of a service's latest update. For a paused update, it includes the last task error. */
-export function rolloutText(service) {
+/**
+ * Returns the `status` and the `started` time of the latest update, or null if there was none. Scaling ends the record
+ * of a rollout, but not that of its revision.
+ */
+export function lastUpdate(service) {
+  if (service.rollout) return { status: rolloutStatus(service), started: service.rollout.started };
+
+  const last = model.updates.get(service.id)?.last;
+  if (!last) return null;
+  if (last.reverted) return { status: ROLLOUT_STATUSES.rollback_completed, started: last.created };
+  return { status: last.failed ? status("bad", "Update failed") : ROLLOUT_STATUSES.completed, started: last.created };
+}
+
+/**
+ * Describes the progress of a service's latest update. For a paused update, it includes the last task error.
+ * `showTask` renders each task that the text names.
+ */
+export function rolloutText(service, showTask = taskName) {
   const { message, failed } = service.rollout;
-  const withName = (id) => (model.task.has(id) ? taskName(model.task.get(id)) : id);
-  const parts = [capitalize((message ?? "").replace(/\b[0-9a-z]{25}\b/g, withName))];
+  const parts = [message && withTasks(capitalize(message), showTask)];
   if (hasOpenRollout(service) && !isCanaryActive(service.canary)) {
     parts.push(`${updatedSlots(service)} of ${service.desired} slots done, ${plural(failed, "failure")}`);
   }
@@ -103,5 +138,5 @@ export function rolloutText(service) {
     const failures = tasksOfService(service.id).filter((task) => task.error);
     parts.push(failures.sort((a, b) => b.since - a.since)[0]?.error);
   }
-  return parts.filter(Boolean).join(" · ");
+  return parts.filter(Boolean).map((part, index) => [index > 0 && " · ", part]);
 }

@@ -228,7 +228,7 @@ pub(super) fn state(docker: &DockerState) -> ContainerState {
         _ => {
             let error = docker.error.as_deref().unwrap_or_default();
             let error = match (error, docker.oom_killed) {
-                ("", Some(true)) => "killed: out of memory",
+                ("", Some(true)) => peer_model::tasks::ERROR_OUT_OF_MEMORY,
                 (error, _) => error,
             };
             let at = docker

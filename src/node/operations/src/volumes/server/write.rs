@@ -206,13 +206,7 @@ impl Session<'_> {
 
         for WriteRequest { name, settings, .. } in requests {
             let staged = staged_name(name);
-            let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-            let (read, written) = tokio::join!(
-                volumes.read(&staged, sender),
-                volumes.write(name, settings, parts)
-            );
-            written.and(read)?;
-
+            volumes.write_from(&staged, name, settings).await?;
             volumes.complete_copy(name).await?;
             discard(volumes, &staged).await;
         }

@@ -241,7 +241,7 @@ impl<'t> Copier<'t> {
                 DataRoute::Direct(source) => Some(source.clone()),
                 DataRoute::Relayed(_) | DataRoute::Upload(_) => None,
             },
-            replace: self.transfer.replace,
+            replace: self.transfer.replace || copy.replaces_outdated_copy(),
             hold,
             has_pre_copy: self.transfer.has_pre_copy(),
         };

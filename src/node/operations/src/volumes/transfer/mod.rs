@@ -5,7 +5,8 @@
 //!
 //! `plan_move` and `plan_import` check a [`Transfer`], and this module runs it. `copier` writes its
 //! volumes, and `queries` has the requests that copy no data. `export` reads a volume for a client.
-//! `standby` has the steps for the volumes whose standby takes over.
+//! `standby` has the steps for the volumes whose standby takes over. `lineage` recognizes the
+//! copies that earlier moves have left.
 //!
 //! # Terms
 //!
@@ -18,6 +19,7 @@
 
 mod copier;
 mod export;
+mod lineage;
 mod plan_import;
 mod plan_move;
 mod queries;
@@ -87,6 +89,16 @@ struct PlannedCopy {
     /// The node that the volume was bound to during the checks.
     bound_to: Option<NodeId>,
     source: Source,
+    /// Set if the volume is copied from another node.
+    lineage: Option<lineage::PlannedLineage>,
+}
+
+impl PlannedCopy {
+    fn replaces_outdated_copy(&self) -> bool {
+        self.lineage
+            .as_ref()
+            .is_some_and(|it| it.replaces_outdated_copy)
+    }
 }
 
 /// The origin of a volume's data.
@@ -238,6 +250,7 @@ impl Transfer {
         }
 
         self.commit_copies(coordinator).await;
+        self.record_lineages(coordinator).await;
         Ok(())
     }
 

@@ -105,6 +105,7 @@ impl Transfer {
                 settings: existing.map(|volume| volume.settings).unwrap_or_default(),
                 bound_to: snapshot.volume(name).map(|view| view.binding.node),
                 source: Source::Upload,
+                lineage: None,
             });
         }
 

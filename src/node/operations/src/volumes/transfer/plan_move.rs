@@ -7,12 +7,13 @@
 //! A *pre-copy* is a first pass over the files, while the tasks still run. A *staged* copy has a
 //! temporary name until it is complete and replaces the volume.
 
+use super::lineage::PlannedLineage;
 use super::queries::{check_copy, check_not_lost, find, find_source, losses, pre_copy_obstacle};
 use super::{MAX_CANDIDATES, Method, PlannedCopy, PreCopyPlan, Source, Transfer};
 use crate::Snapshot;
 use crate::volumes::hold::check_interruptible;
 use crate::volumes::placement::{
-    PlannedTask, check_node, group, rank_nodes, scheduler_nodes, services_of_all,
+    Candidate, PlannedTask, check_node, group, rank_nodes, scheduler_nodes, services_of_all,
 };
 use crate::volumes::protocol::Endpoint;
 use crate::volumes::server::{check_replaceable, needs_staging};
@@ -23,9 +24,9 @@ use peer_core::view::VolumeView;
 use peer_engine::volumes::{PreCopyRole, VolumeSettings};
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
-use peer_model::volumes::DataLoss;
 use peer_model::volumes::names::{directory_of, is_inside};
 use peer_model::volumes::standby::CopyId;
+use peer_model::volumes::{DataLoss, VolumeBinding};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -91,6 +92,7 @@ impl Transfer {
                     settings: VolumeSettings::default(),
                     bound_to,
                     source: Source::Destination,
+                    lineage: None,
                 });
             }
         }
@@ -184,7 +186,13 @@ impl<'a> MovePlanner<'a> {
             .iter()
             .filter_map(|view| view.standby.as_ref()?.node);
         let standbys: BTreeSet<NodeId> = standbys.collect();
-        candidates.sort_by_key(|candidate| !standbys.contains(&candidate.node));
+        // Otherwise the volumes spread, because unlike other tasks, theirs are never rebalanced.
+        candidates.sort_by_cached_key(|Candidate { node, .. }| {
+            let volumes = self.snapshot.volumes.iter();
+            let bound = volumes.filter(|it| it.binding.node == *node && !it.tasks.is_empty());
+            let planned = self.tasks.iter().filter(|task| task.node == *node);
+            (!standbys.contains(node), bound.count() + planned.count())
+        });
 
         candidates
             .into_iter()
@@ -345,10 +353,10 @@ impl PlannedCopy {
                     settings: VolumeSettings::default(),
                     bound_to: Some(binding.node),
                     source: Source::Parent(binding.node),
+                    lineage: None,
                 });
             } else {
-                let copy =
-                    Self::for_move(coordinator, snapshot, &binding.name, destination, replace);
+                let copy = Self::for_move(coordinator, snapshot, binding, destination, replace);
                 copies.push(copy.await?);
             }
         }
@@ -387,17 +395,19 @@ impl PlannedCopy {
                 primary,
                 node: source.node,
             },
+            lineage: None,
         })
     }
 
-    /// Checks that the volume `name` can be read on its node and written on the destination.
+    /// Checks that the volume of `binding` can be read on its node and written on the destination.
     async fn for_move(
         coordinator: &Coordinator,
         snapshot: &Snapshot,
-        name: &str,
+        binding: &VolumeBinding,
         destination: &Endpoint,
         replace: bool,
     ) -> Result<Self, VolumeError> {
+        let name = &binding.name;
         let source = Endpoint::of_volume(snapshot, name)?;
         let settings = find_source(coordinator, &source, name).await?.settings;
         if !settings.is_stored_by_engine() {
@@ -407,8 +417,10 @@ impl PlannedCopy {
             });
         }
 
+        let lineage = PlannedLineage::read(coordinator, binding, &source, destination).await;
         if let Some(existing) = find(coordinator, destination, name).await? {
-            check_replaceable(&existing, &destination.host, replace)
+            let may_overwrite = replace || lineage.replaces_outdated_copy;
+            check_replaceable(&existing, &destination.host, may_overwrite)
                 .map_err(|error| error.for_move_from(&source.host))?;
         }
 
@@ -417,6 +429,7 @@ impl PlannedCopy {
             settings,
             bound_to: Some(source.node),
             source: Source::Node(source),
+            lineage: Some(lineage),
         })
     }
 }

@@ -11,8 +11,8 @@ import {
   nodeLink,
   pageHeader,
   statusText,
-  table,
   tag,
+  taskLink,
 } from "../components.js";
 import { conditionBanners } from "../conditions.js";
 import { h } from "../dom.js";
@@ -31,6 +31,7 @@ import {
   hasOpenRollout,
   isCanaryActive,
   isLive,
+  isPaused,
   lastContact,
   nodeStatus,
   rolloutStatus,
@@ -52,21 +53,10 @@ export function clusterView() {
     pageHeader({ title: "Cluster" }),
     conditionBanners(model.cluster.conditions.filter(({ Kind }) => Kind !== "quorum-lost")),
     clusterFigures(services),
-    activeAlerts(model.cluster.alerts),
     !services.length && card({ part: "empty" }, emptyState(NO_SERVICES)),
-    openRollouts(services.filter(hasOpenRollout)),
+    openRollouts(services.filter(isInProgress)),
     board(),
   ];
-}
-
-// The banners have the details, because every alert is a condition.
-function activeAlerts(alerts) {
-  if (!alerts.length) return null;
-
-  const subject = ({ key }) => `${key.subject.Kind} ${key.subject.Name}`;
-  const columns = { Alert: ({ key }) => h("b", key.name), Subject: subject };
-  const key = (alert) => `${alert.key.name} ${subject(alert)}`;
-  return card({ part: "alerts", title: "Active alerts" }, table({ label: "Alerts", rows: alerts, key, columns }));
 }
 
 export const NO_SERVICES = {
@@ -79,7 +69,8 @@ export const NO_SERVICES = {
 const countOf = (count, total, remark) => [formatCount(count), h("small", ` of ${formatCount(total)}`, remark)];
 
 /** The key figure for the tasks of `services`. The extra tasks of an update must not hide missing ones. */
-export function tasksFigure(services) {
+export function tasksFigure(all) {
+  const services = all.filter((service) => service.state !== "completed");
   const running = sum(services, (service) => Math.min(service.running, service.desired));
   const desired = sum(services, (service) => service.desired);
   const extra = sum(services, (service) => service.running) - running;
@@ -93,7 +84,7 @@ export function tasksFigure(services) {
 function clusterFigures(services) {
   const ready = [...model.node.values()].filter((node) => node.status === "ready").length;
   const { leader, voters } = model.cluster;
-  const updating = services.filter(hasOpenRollout).length;
+  const updating = services.filter(isInProgress).length;
   return figures([
     {
       label: "Nodes ready",
@@ -110,7 +101,9 @@ function clusterFigures(services) {
   ]);
 }
 
-// These are shown first, because a paused rollout needs an operator.
+// A paused update is a condition, so it has a banner instead.
+const isInProgress = (service) => hasOpenRollout(service) && !isPaused(service);
+
 function openRollouts(services) {
   const item = (service) =>
     h(
@@ -118,7 +111,7 @@ function openRollouts(services) {
       { key: service.id },
       h("a", { href: href("service", service.name, "rollout") }, service.name),
       badge(rolloutStatus(service)),
-      h("span.muted", rolloutText(service)),
+      h("span.muted", rolloutText(service, taskLink)),
       !isCanaryActive(service.canary) && meter(updatedSlots(service) / service.desired, rolloutStatus(service).tone),
     );
   return (
@@ -269,7 +262,7 @@ function taskItem(task) {
     h(
       "b",
       { title: `${taskName(task)}: ${shortImage(task.image)}`, style: { "--hue": hueOf(service?.name ?? "") } },
-      taskName(task),
+      taskLink(task),
     ),
     statusText(status),
     h("span.image", h("span", { title: task.image }, shortImage(task.image)), age && tag(age)),

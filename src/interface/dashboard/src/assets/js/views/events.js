@@ -1,6 +1,7 @@
 // The cluster's recent events.
 
-import { card, filterField, matchesFilter, pageHeader, prose, table, tag } from "../components.js";
+import { card, filterField, hostLink, href, matchesFilter, pageHeader, prose, table, tag } from "../components.js";
+import { h } from "../dom.js";
 import { formatTime } from "../format.js";
 import { model } from "../model.js";
 import { viewState } from "../view.js";
@@ -10,7 +11,16 @@ const MAX_RELATED_EVENTS = 50;
 
 const eventName = (event) => `${event.Type} ${event.Action}`;
 
-function eventDetails({ Actor: { Attributes: attributes } }) {
+// A link to the event's node, service or task, unless it has been removed.
+function objectLink({ Type, Actor: { ID, Attributes } }) {
+  const kind = ["node", "service", "task"].find((kind) => model[kind].has(ID));
+  if (!kind) return Type === "lease" ? hostLink(Attributes.name) : Attributes.name;
+
+  const segment = kind === "service" ? model.service.get(ID).name : ID;
+  return h("a", { href: href(kind, segment) }, Attributes.name ?? segment);
+}
+
+function eventDetails({ Actor: { Attributes: attributes } }, showNode = (name) => name) {
   const changes = Object.keys(attributes)
     .filter((name) => name.endsWith(".new"))
     .map((name) => {
@@ -19,14 +29,14 @@ function eventDetails({ Actor: { Attributes: attributes } }) {
       return `${base} ${old ? old + " to " : ""}${attributes[name]}`;
     });
   const extras = [
-    attributes["node.name"] && "on " + attributes["node.name"],
+    attributes["node.name"] && ["on ", showNode(attributes["node.name"])],
     attributes.term && "term " + attributes.term,
     attributes.voters,
     attributes.message,
     attributes.summary,
     attributes.error,
   ];
-  return [...changes, ...extras].filter(Boolean).join(", ");
+  return [...changes, ...extras].filter(Boolean).flatMap((part, index) => [index ? ", " : "", part].flat());
 }
 
 const eventsTable = (events, text) =>
@@ -37,8 +47,8 @@ const eventsTable = (events, text) =>
     columns: {
       Time: (event) => formatTime(event.time * 1000),
       Event: (event) => tag(eventName(event)),
-      Object: (event) => event.Actor.Attributes.name,
-      Details: (event) => prose(eventDetails(event)),
+      Object: objectLink,
+      Details: (event) => prose(eventDetails(event, hostLink)),
     },
     empty: { text },
   });
@@ -52,7 +62,7 @@ export const eventsCard = (title, isRelevant) =>
 
 export function eventsView() {
   const state = viewState("filter");
-  const text = (event) => [eventName(event), event.Actor.Attributes.name, eventDetails(event)].join(" ");
+  const text = (event) => [eventName(event), event.Actor.Attributes.name, eventDetails(event).join("")].join(" ");
   const events = model.events.filter((event) => matchesFilter(state, text(event)));
   return [
     pageHeader({ title: "Events", actions: filterField("Filter events", state) }),

@@ -15,22 +15,18 @@ export function historyTab(service) {
   const { data: revisions, error } = poll(`history/${service.id}`, POLL_INTERVAL_MS);
   const failure = error && emptyState({ icon: "warning", title: "Cannot load the history", text: capitalize(error) });
   if (!revisions) return card({ part: "history" }, failure || loading());
-  // The agent records only which revision the current one replaced. Those between the two were rolled back.
-  const replaced = revisions.findIndex((revision) => revision.replaced);
-  const current = revisions.findIndex((revision) => revision.current);
+  const replaced = revisions.find((revision) => revision.replaced);
   const item = (revision, index) => {
     const earlier = revisions.slice(0, index);
-    const base = (revision.current && revisions[replaced]) || earlier.findLast((other) => !wasRejected(other));
+    const base = (revision.current && replaced) || earlier.findLast((other) => !wasRejected(other));
     const lines = base ? diffLines(base.spec, revision.spec) : [];
-    const isBypassed = replaced >= 0 && replaced < index && index < current;
-    const isRolledBack = !revision.current && (revision.rolledBack || isBypassed || wasRejected(revision));
     return h(
       "li",
       { key: index },
       h(
         "div.revision-title",
         h("h2", `Revision ${revision.number}`),
-        inline([revision.current && tag("current"), isRolledBack && tag("rolled back")]),
+        inline([revision.current && tag("current"), revision.rolledBack && tag("rolled back")]),
         h("time.muted", formatTime(revision.created)),
       ),
       revision.canary && h("p", `Canary ${revision.canary.state.replace("_", " ")}: ${revision.canary.summary}`),

@@ -1,10 +1,10 @@
-// The logs tab of a service. It follows the output of all tasks.
+// The logs of a stack, a service or a task. The nodes search them, so a search covers more than the lines on the page.
 
 import { roleHint } from "../actions.js";
 import { follow, may } from "../api.js";
-import { card, emptyState, filterField, matchesFilter, statusText } from "../components.js";
+import { card, emptyState, filterField, href, statusText } from "../components.js";
 import { h } from "../dom.js";
-import { formatClock, formatCount, plural } from "../format.js";
+import { formatTime, plural } from "../format.js";
 import { model } from "../model.js";
 import { status, taskName } from "../status.js";
 import { andRender, viewState } from "../view.js";
@@ -17,21 +17,23 @@ const FOLLOW_MARGIN_PX = 24;
 const BACKLOG_MS = 5000;
 // The start of its id distinguishes a task from the others of its slot.
 const ID_CHARS = 6;
+// A search starts when its text has not changed for this long.
+const SEARCH_DELAY_MS = 300;
 
-function openLog(service, signal) {
+function openLog(path, search, signal, delayMs) {
   // `paused` holds the lines that are shown during a pause, while `lines` keeps growing.
-  const log = { lines: [], count: 0, paused: null, isOpen: false, error: "", isAtEnd: true };
+  const log = { search, lines: [], count: 0, paused: null, isOpen: false, error: "", isAtEnd: true };
   const add = ({ task, at, stderr, text }) => {
-    const name = model.task.has(task) ? taskName(model.task.get(task)) : service.name;
+    const name = model.task.has(task) ? taskName(model.task.get(task)) : "task";
     const source = `${name}.${task.slice(0, ID_CHARS)}`;
     const description = h(
       "div.log-line",
       { key: ++log.count, "data-stderr": stderr },
-      h("time", formatClock(at)),
-      h("b", source),
+      h("time", formatTime(at)),
+      h("a", { href: href("task", task), tabindex: -1 }, source),
       h("span", stderr && h("i", "stderr "), text),
     );
-    log.lines.push({ at, text: `${source} ${stderr ? "stderr " : ""}${text}`, description });
+    log.lines.push({ at, description });
   };
   const errorLine = ({ task, reason }) => ({
     task,
@@ -39,7 +41,7 @@ function openLog(service, signal) {
     stderr: true,
     text: `(logs are incomplete: ${reason})`,
   });
-  follow(`logs/${service.id}/follow`, {
+  const handlers = {
     signal,
     // Each connection starts with the latest lines again.
     onOpen: () => Object.assign(log, { lines: [], isOpen: true, error: "", openedAt: Date.now() }),
@@ -49,8 +51,22 @@ function openLog(service, signal) {
       log.lines.splice(0, log.lines.length - MAX_LINES);
     },
     onClose: (error) => Object.assign(log, { isOpen: false, error: error.message }),
-  });
+  };
+  const query = search ? `?${new URLSearchParams({ search: search.toWellFormed() })}` : "";
+  setTimeout(() => follow(`logs/${path}${query}`, handlers), delayMs);
   return log;
+}
+
+// Returns the log for the text in the search field, and closes that of an earlier text.
+function currentLog(path, field) {
+  const search = field.filter?.trim() ?? "";
+  if (field.log?.search === search) return field.log;
+
+  field.closing?.abort();
+  field.closing = new AbortController();
+  const signal = AbortSignal.any([field.viewSignal, field.closing.signal]);
+  field.log = openLog(path, search, signal, field.log ? SEARCH_DELAY_MS : 0);
+  return field.log;
 }
 
 function logStatus(log) {
@@ -59,11 +75,12 @@ function logStatus(log) {
   return log.error ? status("bad", `Reconnecting: ${log.error}`) : status("quiet", "Connecting", "spinner");
 }
 
-export function logsTab(service) {
+/** `path` is "stacks/NAME", "services/ID" or "tasks/ID". */
+export function logsCard(path, name) {
   if (!may("debug")) return roleHint("debug", "read logs");
-  const log = viewState(`logs ${service.id}`, (signal) => openLog(service, signal));
+  const field = viewState(`logs ${path}`, (viewSignal) => ({ viewSignal }));
+  const log = currentLog(path, field);
   const lines = log.paused?.lines ?? log.lines;
-  const shown = lines.filter((line) => matchesFilter(log, line.text));
   const togglePause = andRender(() => {
     log.paused = log.paused ? null : { lines: [...log.lines], count: log.count };
     log.isAtEnd ||= !log.paused;
@@ -73,27 +90,26 @@ export function logsTab(service) {
   const afterPatch = (element) => {
     if (log.isAtEnd) element.scrollTop = element.scrollHeight;
   };
-  const count = log.filter
-    ? `${formatCount(shown.length)} of ${plural(lines.length, "line")}`
-    : plural(lines.length, "line");
+  const count = `Last ${plural(lines.length, log.search ? "matching line" : "line")}`;
+  const noLines = log.search ? "No line of the logs has matched so far." : "No log lines yet.";
   return card(
     { part: "logs" },
     h(
       "div.toolbar",
-      filterField("Filter lines", log),
+      filterField("Search all lines", field),
       h(
         "button",
         { type: "button", "data-icon": log.paused ? "promote" : "pause", onclick: togglePause },
         log.paused ? "Resume" : "Pause",
       ),
       statusText(logStatus(log)),
-      h("span.muted", (lines.length === MAX_LINES && !log.filter ? "Last " : "") + count),
+      h("span.muted", count),
     ),
     h(
       "div.log",
-      { tabindex: 0, role: "region", "aria-label": `Logs of ${service.name}`, onscroll, afterPatch },
-      shown.map((line) => line.description),
-      !shown.length && emptyState({ text: lines.length ? "No line matches the filter." : "No log lines yet." }),
+      { tabindex: 0, role: "region", "aria-label": `Logs of ${name}`, onscroll, afterPatch },
+      lines.map((line) => line.description),
+      !lines.length && log.isOpen && emptyState({ text: noLines }),
     ),
   );
 }

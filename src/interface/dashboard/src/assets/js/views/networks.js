@@ -1,6 +1,18 @@
 // The networks, and the problems of the cluster network.
 
-import { banner, card, inline, meter, pageHeader, prose, serviceLink, stackLink, table, tag } from "../components.js";
+import {
+  banner,
+  card,
+  inline,
+  meter,
+  nodeLink,
+  pageHeader,
+  prose,
+  serviceLink,
+  stackLink,
+  table,
+  tag,
+} from "../components.js";
 import { conditionBanners } from "../conditions.js";
 import { h } from "../dom.js";
 import { compareNames, formatCount, sortedByName } from "../format.js";
@@ -27,11 +39,11 @@ export function networksView() {
 
 // Describes the nodes that started without the cluster network.
 function unsupportedNodes() {
-  const names = (nodes) => nodes.map((node) => node.name).join(", ");
+  const names = (nodes) => nodes.map((node, index) => [index > 0 && ", ", nodeLink(node.id)]);
   const nodes = sortedByName(model.node.values());
   const reasons = [...new Set(nodes.map((node) => node.networkError).filter(Boolean))];
   const affected = (reason) => names(nodes.filter((node) => node.networkError === reason));
-  return reasons.map((reason) => `The cluster network is unavailable on ${affected(reason)}: ${reason}.`);
+  return reasons.map((reason) => ["The cluster network is unavailable on ", affected(reason), `: ${reason}.`]);
 }
 
 // Returns the names of the services on each network. A task can still use one that its service has left.

@@ -1,7 +1,7 @@
 // The view of one node, and the view of the voters.
 
 import { actionForm, roleHint } from "../actions.js";
-import { poll } from "../api.js";
+import { get, poll } from "../api.js";
 import {
   badge,
   banner,
@@ -18,9 +18,9 @@ import {
 } from "../components.js";
 import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
-import { formatTime, plural, shellQuote, sortedByName } from "../format.js";
+import { formatTime, plural, shellQuote, sortedByName, sum } from "../format.js";
 import { model } from "../model.js";
-import { lastContact, nodeName, nodeStatus, status } from "../status.js";
+import { lastContact, nodeStatus, status } from "../status.js";
 import { liveTasks, nodeLabels, nodeResources, nodeTags } from "./cluster.js";
 import { eventsCard } from "./events.js";
 import { tasksCard } from "./tasks.js";
@@ -79,10 +79,30 @@ const actionsCard = (node) =>
         label,
         button,
         command: () => `peer node update --availability ${availability} ${shellQuote(node.name)}`,
+        question: availability === "drain" && (() => drainQuestion(node)),
         body: () => ({ action: "availability", node: node.id, availability }),
       }),
     ),
   );
+
+// What a drain does to the tasks that do not simply move, in the order of the question.
+const DRAIN_EFFECTS = {
+  stays: "stays",
+  has_volume: "stays",
+  has_standby: "stays",
+  stops: "stops",
+  restarts: "is down for a moment",
+  finishes: "ends first",
+};
+
+async function drainQuestion(node) {
+  const plan = await get(`drain-plan/${node.id}`);
+  const lines = Object.entries(DRAIN_EFFECTS).flatMap(([effect, verb]) =>
+    plan.filter(({ Effect }) => Effect === effect).map(({ Service, Reason }) => `${Service} ${verb}: ${Reason}`),
+  );
+  const moving = sum(plan, ({ Effect, Tasks }) => Effect === "moves" && Tasks);
+  return [`Drain ${node.name}?`, "", ...lines, `Tasks that move to other nodes: ${moving}`].join("\n");
+}
 
 const formatSeconds = (ms) => `${(ms / 1000).toFixed(1)} s`;
 const lastSeenText = (peer) => (peer.lastSeen === null ? "never" : `${formatSeconds(peer.lastSeen)} ago`);
@@ -114,7 +134,8 @@ function peersCard(node) {
     local &&
       h(
         "p.card-footer",
-        `${nodeName(model.cluster.self)}, which serves this dashboard, last saw it ${lastSeenText(local)}; `,
+        nodeLink(model.cluster.self),
+        `, which serves this dashboard, last saw it ${lastSeenText(local)}; `,
         `round trip ${roundTripText(local)}; suspicion: ${suspicionText(local)}.`,
       ),
   );
@@ -128,7 +149,7 @@ function leaderBanner({ leader, leaderSince, leaderSinceIsExact, voters }) {
   }
   const since = leaderSince ? ` since ${leaderSinceIsExact ? "" : "before "}${formatTime(leaderSince)}` : "";
   return banner(
-    status("good", `${nodeName(leader.node)} has been the leader${since}, term ${leader.term}`, "voters"),
+    status("good", [nodeLink(leader.node), ` has been the leader${since}, term ${leader.term}`], "voters"),
     `The cluster has ${plural(voters.length, "voter")}. A majority of them elects the leader and acknowledges changes.`,
   );
 }

@@ -4,7 +4,7 @@
 import { actionButton, roleHint } from "../actions.js";
 import { poll } from "../api.js";
 import { chartCard } from "../chart.js";
-import { banner, card, emptyState, meter, statusText } from "../components.js";
+import { banner, card, emptyState, meter, nodeLink, statusText, taskLink } from "../components.js";
 import { h } from "../dom.js";
 import {
   capitalize,
@@ -16,21 +16,22 @@ import {
   plural,
   shortImage,
 } from "../format.js";
-import { tasksOfService } from "../model.js";
+import { model, tasksOfService } from "../model.js";
 import {
   hasEnded,
   hasOpenRollout,
   isCanaryActive,
   isLive,
   isPaused,
+  lastUpdate,
   nodeName,
   rolloutStatus,
   rolloutText,
   status,
-  taskName,
   taskStatus,
   updatedSlots,
 } from "../status.js";
+import { pausedActions } from "./service-actions.js";
 import { bySlot } from "./tasks.js";
 
 const POLL_INTERVAL_MS = 1000;
@@ -49,9 +50,10 @@ const VERDICTS = {
 
 const isWorse = (canary) => VERDICTS[canary.Verdict]?.tone === "bad";
 
-/** Returns the buttons that control a release in progress. */
-export function rolloutActions({ id, name, canary }) {
-  if (!isCanaryActive(canary)) return null;
+/** Returns the buttons that control a paused update or a release in progress. */
+export function rolloutActions(service) {
+  const { id, name, canary } = service;
+  if (!isCanaryActive(canary)) return isPaused(service) && pausedActions(service);
   const release = { service: id, change: canary.Change };
   return [
     actionButton({
@@ -80,10 +82,11 @@ export function rolloutActions({ id, name, canary }) {
 }
 
 export function rolloutTab(service) {
-  const { canary, rollout } = service;
-  if (!canary) return rollout ? rollingUpdate(service) : noRollout(service);
-  const hasLaterUpdate = canary.State === "superseded" || rollout?.started > Date.parse(canary.Since) + SAME_UPDATE_MS;
-  const isLatest = isCanaryActive(canary) || !rollout || !hasLaterUpdate;
+  const { canary } = service;
+  const update = lastUpdate(service);
+  if (!canary) return update ? rollingUpdate(service) : noRollout(service);
+  const hasLaterUpdate = canary.State === "superseded" || update?.started > Date.parse(canary.Since) + SAME_UPDATE_MS;
+  const isLatest = isCanaryActive(canary) || !update || !hasLaterUpdate;
   return [
     !isLatest && [rollingUpdate(service), h("h2.section-title", "Earlier canary release")],
     canaryRelease(service, isLatest),
@@ -108,9 +111,12 @@ function rollingUpdate(service) {
   const [current, previous] = [true, false].map((isCurrent) => tasks.filter((task) => task.current === isCurrent));
   const progress =
     hasOpenRollout(service) && meter(updatedSlots(service) / service.desired, rolloutStatus(service).tone);
-  const started = h("span.banner-aside", `Started ${formatTime(service.rollout.started)}`, progress);
+  const update = lastUpdate(service);
+  const started = h("span.banner-aside", `Started ${formatTime(update.started)}`, progress);
+  const { number, image } = model.updates.get(service.id)?.last ?? {};
+  const text = service.rollout ? rolloutText(service, taskLink) : `Revision ${number}, with ${shortImage(image)}`;
   return [
-    banner(rolloutStatus(service), rolloutText(service), { "data-part": "update" }, started),
+    banner(update.status, text, { "data-part": "update" }, started),
     h(
       "div.columns",
       previous.length > 0 &&
@@ -126,11 +132,11 @@ function rollingUpdate(service) {
 function taskChips(tasks) {
   const chip = (task) => {
     const state = taskStatus(task);
-    const remark = state.label === "running" ? nodeName(task.node) : state.label;
+    const remark = state.label === "running" ? nodeLink(task.node) : state.label;
     return h(
       "li",
       { key: task.id, title: task.error ?? `${state.label} on ${nodeName(task.node)}` },
-      statusText({ ...state, label: h("b", taskName(task)) }),
+      statusText({ ...state, label: h("b", taskLink(task)) }),
       h("span.muted", remark),
       state.label === "running" && h("span.visually-hidden", "running"),
     );
@@ -187,7 +193,7 @@ function verdictBanner(service, isLatest, report) {
   // If a failed task caused the rollback or paused the update, the rollout has the reason.
   const hasOtherReason =
     isLatest && service.rollout && (isPaused(service) || (canary.State === "rolled_back" && !isWorse(canary)));
-  const text = hasOtherReason ? rolloutText(service) : capitalize(canary.Summary);
+  const text = hasOtherReason ? rolloutText(service, taskLink) : capitalize(canary.Summary);
   const aside = isCanaryActive(canary)
     ? `Step ${canary.Step + 1} of ${canary.Steps.length}`
     : `Ended ${formatTime(Date.parse(canary.Since))}`;
@@ -221,16 +227,14 @@ function steps(service, isLatest, report) {
 
 const progress = (share, ...statusArguments) => ({ share, ...status(...statusArguments) });
 
-// A full promotion skips steps. The report does not record that, but such a step has no samples.
-function endedStep({ Percent }, report) {
-  if (!report) return progress(1, "quiet", "Ended");
-  const hadTraffic = report.Samples?.some((sample) => sample.Percent === Percent && sample.Canary.Total);
-  return hadTraffic ? progress(1, "good", "Passed") : progress(1, "quiet", "Ended without traffic", "skip");
+function endedStep({ Steps, AnalyzedPercents }, index) {
+  const wasAnalyzed = AnalyzedPercents.includes(Steps[index].Percent);
+  return wasAnalyzed ? progress(1, "good", "Passed") : progress(1, "warn", "Not analyzed", "skip");
 }
 
 function stepProgress(canary, index, report) {
   const durationMs = canary.Steps[index].Duration && canary.Steps[index].Duration / 1e6;
-  if (index < canary.Step || canary.State === "promoted") return endedStep(canary.Steps[index], report);
+  if (index < canary.Step || canary.State === "promoted") return endedStep(canary, index);
   if (index > canary.Step) {
     if (!isCanaryActive(canary)) return progress(0, "quiet", "Not reached");
     return progress(0, "quiet", durationMs ? formatDuration(durationMs) : "Until promoted", "clock");

@@ -1,6 +1,5 @@
 // The list of services, and the view of one service with its tabs.
 
-import { actionForm, roleHint } from "../actions.js";
 import {
   badge,
   banner,
@@ -17,30 +16,34 @@ import {
   serviceLink,
   stackLink,
   statusText,
+  tabLinks,
   table,
   tag,
+  taskLink,
 } from "../components.js";
 import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
-import { capitalize, formatTime, shellQuote, shortImage, sortedByName } from "../format.js";
+import { formatTime, shortImage, sortedByName } from "../format.js";
 import { model, tasksOfService } from "../model.js";
 import {
   hasOpenRollout,
   isCanaryActive,
   isPaused,
+  lastUpdate,
   rolloutStatus,
   rolloutText,
   serviceStatus,
-  status,
   updatedSlots,
 } from "../status.js";
 import { viewState } from "../view.js";
 import { NO_SERVICES } from "./cluster.js";
+import { crashesCard } from "./crashes.js";
 import { eventsCard } from "./events.js";
 import { historyTab } from "./history.js";
-import { logsTab } from "./logs.js";
+import { logsCard } from "./logs.js";
 import { rolloutActions, rolloutTab } from "./rollout.js";
 import { runProperties, runsCard } from "./runs.js";
+import { actionsCard } from "./service-actions.js";
 import { addressesText, bySlot, tasksCard } from "./tasks.js";
 import { usageCharts } from "./usage.js";
 
@@ -48,7 +51,7 @@ const PARENT = ["Services", href("services")];
 const TABS = [
   { path: [], label: "Overview", content: overviewTab },
   { path: ["rollout"], label: "Rollout", content: rolloutTab },
-  { path: ["logs"], label: "Logs", content: logsTab },
+  { path: ["logs"], label: "Logs", content: ({ id, name }) => logsCard(`services/${id}`, name) },
   { path: ["history"], label: "History", content: historyTab },
 ];
 
@@ -64,11 +67,11 @@ export function servicesView() {
 
 export function servicesTable(services, { empty, showsStack }) {
   const update = (service) =>
-    service.rollout && h("a", { href: href("service", service.name, "rollout") }, updateSummary(service));
+    lastUpdate(service) && h("a", { href: href("service", service.name, "rollout") }, updateSummary(service));
   const columns = {
     Name: (service) => serviceLink(service.name),
     Status: (service) => badge(serviceStatus(service)),
-    Replicas: (service) => replicas(service.running, service.desired),
+    Replicas: (service) => service.state !== "completed" && replicas(service.running, service.desired),
     Mode: (service) => service.mode,
     Image: (service) => shortImage(service.image),
     Ports: portTags,
@@ -83,7 +86,7 @@ function updateSummary(service) {
   if (isPaused(service)) return prose(rolloutText(service), "bad");
   if (isCanaryActive(service.canary)) return `Step ${service.canary.Step + 1} of ${service.canary.Steps.length}`;
   if (hasOpenRollout(service)) return `${updatedSlots(service)} of ${service.desired} slots done`;
-  return statusText(rolloutStatus(service));
+  return statusText(lastUpdate(service).status);
 }
 
 const replicas = (running, desired) =>
@@ -103,8 +106,6 @@ export function serviceView(name, tabName) {
   const service = [...model.service.values()].find((service) => service.name === name);
   if (!service) return notFound("Service", name, PARENT);
   const current = TABS.find((tab) => tab.path[0] === tabName) ?? TABS[0];
-  const link = (tab) =>
-    h("a", { href: href("service", name, ...tab.path), "aria-current": tab === current && "page" }, tab.label);
   return [
     pageHeader({
       title: name,
@@ -112,7 +113,7 @@ export function serviceView(name, tabName) {
       badges: [badge(serviceStatus(service))],
       actions: rolloutActions(service),
     }),
-    h("nav.tabs", { "aria-label": "Service" }, TABS.map(link)),
+    tabLinks("Service", ["service", name], TABS, current),
     current.content(service),
   ];
 }
@@ -123,10 +124,11 @@ function overviewTab(service) {
   const rolloutLink = h("a", { href: href("service", service.name, "rollout") }, "View rollout");
   return [
     hasOpenRollout(service) &&
-      banner(rolloutStatus(service), rolloutText(service), { "data-part": "update" }, rolloutLink),
-    conditionBanners(conditionsOf("service", service.name)),
+      banner(rolloutStatus(service), rolloutText(service, taskLink), { "data-part": "update" }, rolloutLink),
+    conditionBanners(conditionsOf("service", service.name).filter(({ Kind }) => Kind !== "rollout-paused")),
     h("div.columns", aboutCard(service), actionsCard(service)),
     runsCard(service),
+    crashesCard(service),
     usageCharts("services", service.id),
     tasksCard(tasksOfService(service.id).sort(bySlot), { showsNode: true }),
     eventsCard("Events", isRelevant),
@@ -149,43 +151,8 @@ const aboutCard = (service) =>
         service.rollout?.state.startsWith("rollback") ? "Rollbacks" : "Updates",
         `${service.order}, ${service.parallelism || "all"} at a time`,
       ],
-      [
-        "Last update",
-        service.rollout && inline([statusText(rolloutStatus(service)), formatTime(service.rollout.started)]),
-      ],
+      ["Last update", updateText(lastUpdate(service))],
     ]),
   );
 
-const actionsCard = ({ id, name, ...service }) =>
-  card(
-    { part: "actions", title: "Actions" },
-    roleHint("deploy", "make changes"),
-    service.mode === "replicated" &&
-      actionForm({
-        label: "Scale",
-        button: "Scale",
-        field: { label: "Replicas", value: service.replicas, type: "number", min: 0, max: 100000 },
-        command: (replicas) => `peer service scale ${name}=${shellQuote(replicas)}`,
-        body: (replicas) => ({ action: "scale", service: id, replicas: Number(replicas) }),
-      }),
-    actionForm({
-      label: "Update the image",
-      button: "Update",
-      field: { label: "Image", value: service.image.split("@")[0], spellcheck: "false" },
-      command: (image) => `peer service update --image ${shellQuote(image)} ${name}`,
-      body: (image) => ({ action: "update-image", service: id, image }),
-    }),
-    isPaused(service) &&
-      actionForm({
-        label: "Resume the update",
-        button: "Resume",
-        command: () => `peer service update ${name}`,
-        body: () => ({ action: "resume", service: id }),
-      }),
-    actionForm({
-      label: "Return to the previous revision",
-      button: "Roll back",
-      command: () => `peer service rollback ${name}`,
-      body: () => ({ action: "rollback", service: id }),
-    }),
-  );
+const updateText = (update) => update && inline([statusText(update.status), formatTime(update.started)]);

@@ -17,6 +17,7 @@ import {
   serviceLink,
   stackLink,
   statusText,
+  tabLinks,
 } from "../components.js";
 import { conditionBanners, conditionsOf } from "../conditions.js";
 import { h } from "../dom.js";
@@ -24,15 +25,20 @@ import { capitalize, formatCount, formatTimestamp, plural, sortedByName, sum } f
 import { model } from "../model.js";
 import { serviceStatus, status } from "../status.js";
 import { tasksFigure } from "./cluster.js";
+import { logsCard } from "./logs.js";
 import { networksTable } from "./networks.js";
 import { releasesCard, releaseText } from "./releases.js";
 import { servicesTable } from "./service.js";
+import { stackUsageCard } from "./usage.js";
 import { volumesTable } from "./volumes.js";
 
 const PARENT = ["Stacks", href("stacks")];
 // The stack's own view lists all services.
 const MAX_SERVICES = 8;
 const POLL_INTERVAL_MS = 2000;
+
+const OVERVIEW_TAB = { path: [], label: "Overview" };
+const LOGS_TAB = { path: ["logs"], label: "Logs" };
 
 const STATE_TONES = { deploying: "busy", running: "good", degraded: "warn" };
 
@@ -107,19 +113,27 @@ function stackCard(stack) {
   );
 }
 
-export function stackView(name) {
+export function stackView(name, tabName) {
   const { data, error } = poll(`/stacks/${encodeURIComponent(name)}`, POLL_INTERVAL_MS);
   if (!data) return [pageHeader({ title: name, parent: PARENT }), loadFailure(error) || loading()];
 
-  const { stack, releases } = data;
-  const { services, networks, volumes } = findMembers(name);
-  if (!stack && !networks.length) return notFound("Stack", name, PARENT);
+  const { stack } = data;
+  const members = findMembers(name);
+  if (!stack && !members.networks.length) return notFound("Stack", name, PARENT);
 
+  const tab = tabName === "logs" ? LOGS_TAB : OVERVIEW_TAB;
+  return [
+    pageHeader({ title: name, parent: PARENT, badges: [stateBadge(stack)] }),
+    tabLinks("Stack", ["stack", name], [OVERVIEW_TAB, LOGS_TAB], tab),
+    loadFailure(error),
+    tab === LOGS_TAB ? logsCard(`stacks/${encodeURIComponent(name)}`, name) : overviewTab(name, data, members),
+  ];
+}
+
+function overviewTab(name, { stack, releases }, { services, networks, volumes }) {
   const details = stack && detailsOf(stack);
   const ports = sum(services, (service) => service.ports.length);
   return [
-    pageHeader({ title: name, parent: PARENT, badges: [stateBadge(stack)] }),
-    loadFailure(error),
     conditionBanners(conditionsOf("stack", name)),
     figures([
       tasksFigure(services),
@@ -137,6 +151,7 @@ export function stackView(name) {
     ]),
     details && card({ part: "about", title: "Details" }, details),
     card({ part: "services", title: "Services" }, servicesTable(services, { empty: { text: "No services." } })),
+    stackUsageCard(name),
     releasesCard(releases),
     card({ part: "networks", title: "Networks" }, networksTable(networks, { showsStack: false })),
     card({ part: "volumes", title: "Volumes" }, volumesTable(volumes, { text: "No volumes." })),

@@ -1,9 +1,9 @@
-// The table of tasks that the service view and the node view share.
+// The table of tasks that the views of a service, a run and a node share.
 
-import { card, inline, nodeLink, prose, statusText, table, tag } from "../components.js";
+import { card, inline, nodeLink, prose, statusText, table, tag, taskLink } from "../components.js";
 import { formatTime, shortImage } from "../format.js";
 import { model } from "../model.js";
-import { hasEnded, taskName, taskRemarks, taskStatus } from "../status.js";
+import { hasEnded, taskRemarks, taskStatus } from "../status.js";
 
 /** Formats a map from network ids to addresses. */
 export const addressesText = (addresses) =>
@@ -16,12 +16,12 @@ export const addressesText = (addresses) =>
 export const bySlot = (a, b) =>
   a.slot - b.slot || hasEnded(a) - hasEnded(b) || b.since - a.since || (a.id < b.id ? -1 : 1);
 
-const reasonText = (task) =>
+export const reasonText = (task) =>
   [...taskRemarks(task), task.staleReason || task.error || task.note].filter(Boolean).join(", ");
 
 export function tasksCard(tasks, { showsNode }) {
   const columns = {
-    Task: (task) => inline([taskName(task), task.canary && tag("canary")]),
+    Task: (task) => inline([taskLink(task), task.canary && tag("canary")]),
     State: (task) => statusText(taskStatus(task)),
     Desired: (task) => task.desired,
     Image: (task) => shortImage(task.image),

@@ -1,6 +1,6 @@
 // The volumes that are bound to a node.
 
-import { card, inline, pageHeader, prose, serviceLink, statusText, table } from "../components.js";
+import { card, hostLink, inline, pageHeader, prose, serviceLink, statusText, table } from "../components.js";
 import { h } from "../dom.js";
 import { formatDuration, formatTime, sortedByName } from "../format.js";
 import { model } from "../model.js";
@@ -44,8 +44,8 @@ function standbyState({ standby }) {
   if (!standby) return statusText(status("quiet", "none"));
 
   const { node, state, mode } = standby;
-  const label = node ? `${state} on ${node}` : state;
-  return statusText(status(STANDBY_TONES[state] ?? "bad", mode ? `${label} (${mode})` : label));
+  const label = h("span", state, node && [" on ", hostLink(node)], mode && ` (${mode})`);
+  return statusText(status(STANDBY_TONES[state] ?? "bad", label));
 }
 
 function standbyLag({ standby }) {
@@ -65,7 +65,7 @@ function lastBackup({ backup, backupError }) {
 export function volumesTable(volumes, empty) {
   const columns = {
     Name: (volume) => h("b", volume.name),
-    Node: (volume) => volume.node,
+    Node: (volume) => hostLink(volume.node),
     Services: (volume) => inline(volume.services.map(serviceLink)),
     State: volumeState,
     Standby: standbyState,

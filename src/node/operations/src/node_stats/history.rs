@@ -6,11 +6,12 @@
 
 use super::Usage;
 use super::machine::UsageSampler;
+use crate::agent_handle::AgentHandle;
 use parking_lot::{Mutex, MutexGuard};
+use peer_core::view::RunningContainer;
 use peer_engine::AnyEngine;
 use peer_engine::usage::ContainerUsage;
 use peer_model::ids::{NodeId, PublicId};
-use peer_operations::agent_handle::AgentHandle;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ pub const INTERVAL: Duration = Duration::from_secs(10);
 /// The number of points in one hour.
 pub const MAX_POINTS: usize = 360;
 /// Maximum number of services with a history on one node. Each takes 6 kB.
-const MAX_SERVICES: usize = 1_000;
+pub(super) const MAX_SERVICES: usize = 1_000;
 
 /// The usage during one interval. An unavailable value is `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -180,9 +181,17 @@ fn append(points: &mut VecDeque<UsagePoint>, point: UsagePoint) {
 
 /// Samples the local machine and its tasks, and stores the results.
 pub(super) struct HistoryRecorder {
-    engine: AnyEngine,
+    pub engine: AnyEngine,
     machine: UsageSampler,
     series: Mutex<Series>,
+    /// The last two samples, oldest first.
+    baselines: Mutex<VecDeque<CpuSample>>,
+}
+
+/// The CPU times of containers at one instant.
+pub(super) struct CpuSample {
+    pub at: Instant,
+    pub cpu_times: BTreeMap<String, Duration>,
 }
 
 impl HistoryRecorder {
@@ -191,6 +200,7 @@ impl HistoryRecorder {
             engine,
             machine: UsageSampler::default(),
             series: Mutex::default(),
+            baselines: Mutex::default(),
         }
     }
 
@@ -222,22 +232,37 @@ impl HistoryRecorder {
         }
     }
 
-    /// Reads the usage of the machine and of `containers`, and records it. Each container has its
-    /// service, its id and its process id. This reads files, so it blocks.
-    fn sample(&self, containers: Vec<(PublicId, String, i64)>, elapsed: Duration) {
+    /// Reads the usage of the machine and of `containers`, and records it. This reads files, so it
+    /// blocks.
+    fn sample(&self, containers: Vec<RunningContainer>, elapsed: Duration) {
         let machine = self.machine.usage();
 
+        let at = Instant::now();
         let mut readings = Vec::new();
-        for (service, container, pid) in containers {
-            let usage = self.engine.container_usage(&container, pid);
+        for container in containers {
             readings.push(Reading {
-                service,
-                container,
-                usage,
+                usage: self.engine.container_usage(&container.id, container.pid),
+                service: container.service,
+                container: container.id,
             });
         }
 
-        self.series().record(elapsed, machine, readings);
+        let mut series = self.series();
+        series.record(elapsed, machine, readings);
+
+        let mut baselines = self.baselines.lock();
+        if baselines.len() == 2 {
+            baselines.pop_front();
+        }
+        let cpu_times = series.cpu_times.clone();
+        baselines.push_back(CpuSample { at, cpu_times });
+    }
+
+    /// Returns the time of the oldest kept sample of a container, and its CPU time then.
+    pub(super) fn baseline(&self, container: &str) -> Option<(Instant, Duration)> {
+        let baselines = self.baselines.lock();
+        let mut samples = baselines.iter();
+        samples.find_map(|sample| Some((sample.at, *sample.cpu_times.get(container)?)))
     }
 
     /// Returns the history of a service's local tasks, or that of the machine.

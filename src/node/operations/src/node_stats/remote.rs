@@ -124,6 +124,7 @@ mod tests {
                 "History",
                 StatsRequest::History(Some(PublicId::from_u128(0x0304))),
             ),
+            ("Services", StatsRequest::Services),
         ];
         let responses = [
             ("Usage", StatsResponse::Usage(usage)),
@@ -134,6 +135,21 @@ mod tests {
                     points,
                     is_simulated: true,
                 }),
+            ),
+            (
+                "Services",
+                StatsResponse::Services(vec![crate::node_stats::ServiceUsage {
+                    service: PublicId::from_u128(0x0506),
+                    stats: peer_api_types::ServiceStats {
+                        name: "web".to_owned(),
+                        tasks: 2,
+                        millicores: Some(1_007),
+                        millicore_limit: Some(1_008),
+                        memory: Some(1_009),
+                        memory_limit: Some(1_010),
+                        max_memory_permille: Some(1_011),
+                    },
+                }]),
             ),
         ];
         peer_golden::check("stats-stream.txt", |golden| {

@@ -1,6 +1,6 @@
 //! Node stats: a node's CPU and memory usage, its history, and the reachability of its peers.
 //!
-//! Dashboards request these stats on demand over a QUIC stream (see `remote`). They are not
+//! Dashboards and `peer stack stats` request these stats on demand over a QUIC stream (see `remote`). They are not
 //! replicated, because they change constantly.
 //!
 //! Invariants: a response has a bounded size, an unreachable node affects only its own stats, and
@@ -9,16 +9,19 @@
 mod history;
 mod machine;
 mod remote;
+mod services;
 
 pub use history::{INTERVAL, UsageHistory, UsagePoint};
 
+pub use services::ServiceUsage;
+
+use crate::agent_handle::AgentHandle;
 use history::HistoryRecorder;
 use machine::UsageSampler;
 use peer_core::view::MemberHealth;
 use peer_engine::AnyEngine;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId};
-use peer_operations::agent_handle::AgentHandle;
 use peer_transport::Net;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -46,10 +49,12 @@ pub enum StatsRequest {
     /// Requests the last hour of usage of a service's tasks on the node, or of the whole machine.
     /// The id is the service's id as clients see it.
     History(Option<PublicId>),
+    /// Requests the current usage of the tasks on the node, for each service.
+    Services,
 }
 
 /// The response to a [`StatsRequest`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum StatsResponse {
     /// CPU and memory usage.
     Usage(Usage),
@@ -57,6 +62,8 @@ pub enum StatsResponse {
     Network(Vec<PeerReachability>),
     /// The last hour of usage.
     History(UsageHistory),
+    /// The current usage of each service.
+    Services(Vec<ServiceUsage>),
 }
 
 /// Resource usage of the whole machine, including processes outside the cluster.
@@ -206,6 +213,7 @@ impl NodeStats {
         match request {
             StatsRequest::Usage => Ok(StatsResponse::Usage(self.sampler.usage())),
             StatsRequest::Network => Ok(StatsResponse::Network(self.local_peers().await?)),
+            StatsRequest::Services => Ok(StatsResponse::Services(self.local_services().await?)),
             StatsRequest::History(service) => {
                 Ok(StatsResponse::History(self.recorder.history(service)))
             }

@@ -1,0 +1,75 @@
+//! The lineage of a move's volumes, by which it recognizes the outdated copies of earlier moves.
+//!
+//! An agent that fails to respond or is too old has no lineage, so its data is never overwritten.
+
+use super::queries::query;
+use super::{Source, Transfer};
+use crate::volumes::Coordinator;
+use crate::volumes::coordinator::exchange;
+use crate::volumes::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request};
+use peer_engine::volumes::Lineage;
+use peer_model::time::WallTime;
+use peer_model::volumes::VolumeBinding;
+
+/// The lineage of one volume of a move.
+pub(super) struct PlannedLineage {
+    origin: WallTime,
+    /// Whether the destination has only an earlier state of this data.
+    pub replaces_outdated_copy: bool,
+}
+
+impl PlannedLineage {
+    /// Compares the data of `binding` on `source` with the volume of its name on `destination`.
+    pub async fn read(
+        coordinator: &Coordinator,
+        binding: &VolumeBinding,
+        source: &Endpoint,
+        destination: &Endpoint,
+    ) -> Self {
+        let (current, existing) = tokio::join!(
+            lineage_on(coordinator, source, &binding.name),
+            lineage_on(coordinator, destination, &binding.name)
+        );
+
+        let inherited = current.filter(|lineage| !lineage.is_outdated);
+        let origin = inherited.map_or(binding.since, |lineage| lineage.origin);
+        Self {
+            origin,
+            replaces_outdated_copy: existing
+                .is_some_and(|it| it.is_outdated && it.origin == origin),
+        }
+    }
+}
+
+async fn lineage_on(coordinator: &Coordinator, node: &Endpoint, name: &str) -> Option<Lineage> {
+    let request = Request::Lineage(name.to_owned());
+    match exchange(coordinator, node, request, IDLE_TIMEOUT).await {
+        Ok(Message::Lineage(lineage)) => lineage,
+        _ => None,
+    }
+}
+
+impl Transfer {
+    /// Reports to both sides of each copy that the move has succeeded.
+    pub(super) async fn record_lineages(&self, coordinator: &Coordinator) {
+        for copy in &self.copies {
+            let (Source::Node(source), Some(planned)) = (&copy.source, &copy.lineage) else {
+                continue;
+            };
+
+            for (node, is_outdated) in [(&self.destination, false), (source, true)] {
+                let origin = planned.origin;
+                let request = Request::SetLineage(
+                    copy.name.clone(),
+                    Lineage {
+                        origin,
+                        is_outdated,
+                    },
+                );
+                if let Err(error) = query(coordinator, node, request).await {
+                    tracing::debug!(volume = copy.name, %error, "cannot record a move");
+                }
+            }
+        }
+    }
+}
