@@ -44,6 +44,7 @@ mod images;
 mod interrupt;
 mod logging;
 mod networks;
+mod operation;
 mod overload;
 mod peer_cli;
 mod ports;

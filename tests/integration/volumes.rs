@@ -141,12 +141,16 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     );
     cli.run(0, "volume move data node3").await;
 
+    // Data of unknown origin blocks a move. The copy that the first move has left does not.
     engine(&cli, 2).set_volume("data", &archive(2));
-    cli.try_run(2, "volume move data node2")
+    engine(&cli, 0).set_volume("data", &archive(3));
+    cli.try_run(2, "volume move data node1")
         .await
-        .expect_error("node2 already has data in volume data");
-    assert!(has_archive(&cli, 1, "data", 1));
-    cli.run(2, "volume move --replace data node2").await;
+        .expect_error("node1 already has data in volume data");
+    assert!(has_archive(&cli, 0, "data", 3));
+    cli.run(2, "volume move --replace data node1").await;
+    wait_for_db(&cli, 0, "node1").await;
+    cli.run(2, "volume move data node2").await;
     wait_for_db(&cli, 0, "node2").await;
     assert!(has_archive(&cli, 1, "data", 2));
 
@@ -584,6 +588,45 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
     wait_for_db(&cli, 0, "node1").await;
     assert!(has_archive(&cli, 0, "data", 1) && has_archive(&cli, 0, "wal", 1));
     assert!(cli.run(0, "node ls").await.contains("Drain"));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drains_move_volume_away_and_back() {
+    let cli = start_with_db(2, &["data"]).await;
+    cli.try_run(0, "node update --availability drain --wait node2")
+        .await
+        .expect_error("--move-volumes --wait node2");
+
+    let drain = "node update --availability drain --move-volumes --wait";
+    cli.run(0, &format!("{drain} node2")).await;
+    assert!(cli.run(0, "service ls").await.contains("1/1"));
+    cli.run(0, "node update --availability active node2").await;
+
+    engine(&cli, 0).set_volume("data", &archive(2));
+    cli.run(0, &format!("{drain} node1")).await;
+    wait_for_db(&cli, 0, "node2").await;
+    assert!(has_archive(&cli, 1, "data", 2));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_does_not_overwrite_copy_whose_data_was_released() {
+    let cli = start_with_db(3, &["data"]).await;
+    cli.run(0, "volume move data node1").await;
+    wait_for_db(&cli, 0, "node1").await;
+
+    // The service starts again without its data, which the copy on node2 still has.
+    cli.run(0, "node update --availability pause node2").await;
+    cli.run(0, "node update --availability drain node1").await;
+    cli.run(0, "volume release --force data").await;
+    wait_for_db(&cli, 0, "node3").await;
+    cli.run(0, "node update --availability active node2").await;
+
+    cli.try_run(0, "volume move data node2")
+        .await
+        .expect_error("node2 already has data in volume data");
+    assert!(has_archive(&cli, 1, "data", 1));
     cli.demo.shutdown().await;
 }
 

@@ -160,7 +160,7 @@ async fn opened_dashboard_shows_and_allows_what_the_client_may() {
         }
         assert!(!state.contains("production"), "{state}");
 
-        let logs = http::get(&format!("/logs/{own}/follow"))
+        let logs = http::get(&format!("/logs/services/{own}?search=a"))
             .token(token)
             .stream(addr)
             .await;

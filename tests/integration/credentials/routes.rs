@@ -27,11 +27,15 @@ const RULES: [(ClientRole, &str); 4] = [
          GET /peer/volumes/{volume}, GET /peer/deletions, GET /peer/images, GET /peer/alerts,
          GET /peer/network/settings, GET /peer/mesh, GET /networks, GET /networks/{network},
          GET /events, GET /containers/json, GET /containers/{task}/json,
-         GET /containers/{task}/stats, GET /images/json",
+         GET /containers/{task}/stats, GET /images/json, GET /peer/stacks/{stack}/stats,
+        GET /peer/ui/usage/stacks/{stack}",
     ),
     (
         ClientRole::Debug,
-        "GET /peer/ui/logs/{service}/follow, GET /services/{service}/logs, GET /tasks/{task}/logs,
+        "GET /peer/ui/logs/stacks/{stack}, GET /peer/ui/logs/services/{service},
+        GET /peer/ui/crashes/{service}, GET /peer/services/{service}/crashes,
+        GET /peer/stacks/{stack}/logs, GET /peer/services/{service}/logs,
+        GET /peer/tasks/{task}/logs, GET /services/{service}/logs, GET /tasks/{task}/logs,
          GET /peer/forward/{service}, POST /peer/forward/{service}, POST /peer/services/{service}/run,
          POST /peer/services/{service}/signal, POST /peer/services/{service}/runs/{1}/cancel,
          GET /containers/{task}/top, GET /containers/{task}/archive, HEAD /containers/{task}/archive,
@@ -63,7 +67,8 @@ const RULES: [(ClientRole, &str); 4] = [
     ),
     (
         ClientRole::Admin,
-        "POST /nodes/x/update, DELETE /nodes/x, POST /swarm/update, POST /swarm/init,
+        "GET /peer/nodes/x/drain-plan, GET /peer/ui/drain-plan/x,
+        POST /nodes/x/update, DELETE /nodes/x, POST /swarm/update, POST /swarm/init,
          POST /swarm/join, POST /swarm/leave, GET /swarm/unlockkey, POST /swarm/unlock,
          GET /peer/dashboard, GET /peer/doctor, GET /peer/queue, DELETE /peer/queue/x,
          POST /peer/recover, POST /peer/stop, POST /peer/settings, POST /peer/rebalance,
@@ -92,7 +97,7 @@ const UNLIMITED: [&str; 4] = [
     "/images/json",
 ];
 /// The responses of these routes do not end.
-const STREAMS: [&str; 3] = ["/events", "/stream", "/follow"];
+const STREAMS: [&str; 3] = ["/events", "/stream", "/logs/stacks/{stack}"];
 
 struct Route {
     role: ClientRole,

@@ -205,10 +205,10 @@ async fn followed_logs_include_new_tasks_and_are_limited() {
     };
     stream.read_until("two replicas", |s| running(s) == 2).await;
 
-    let path = format!("/logs/{id}/follow");
+    let path = format!("/logs/services/{id}");
     assert_eq!(http::get(&path).send(addr).await.status, 401);
     assert_eq!(
-        http::get(&format!("/logs/{UNKNOWN_ID}/follow"))
+        http::get(&format!("/logs/services/{UNKNOWN_ID}"))
             .token(&token)
             .send(addr)
             .await

@@ -22,6 +22,12 @@ fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
         .count()
 }
 
+/// Returns the action that rolls a service back to the target that the stream names.
+fn rollback(stream: &DashboardStream, id: &str) -> Value {
+    let target = &stream.state[&format!("updates/{id}")]["rollbackTarget"];
+    json!({"action": "rollback", "service": id, "revision": target["number"]})
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_shows_cluster_state_and_applies_actions() {
     let demo = start_cluster(3).await;
@@ -75,12 +81,7 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
         .read_until("the new version", |s| running_tasks(s, "2") == 4)
         .await;
 
-    assert_eq!(
-        post_action(json!({"action": "rollback", "service": id}))
-            .await
-            .status,
-        200
-    );
+    assert_eq!(post_action(rollback(&stream, &id)).await.status, 200);
     stream
         .read_until("the old version again", |s| running_tasks(s, "1") == 4)
         .await;
@@ -429,12 +430,7 @@ async fn resume_action_retries_paused_update() {
         .await;
 
     // The rollback skips both failed attempts.
-    assert_eq!(
-        post_action(json!({"action": "rollback", "service": id}))
-            .await
-            .status,
-        200
-    );
+    assert_eq!(post_action(rollback(&stream, &id)).await.status, 200);
     stream
         .read_until("the original image runs again", |s| {
             rollout(s)["state"] == "rollback_completed"

@@ -92,6 +92,20 @@ impl Browser {
         self.post("url", json!({"url": url})).await;
     }
 
+    /// Opens `url` in a new tab, to which all further commands go.
+    pub async fn open_tab(&self, url: &str) {
+        let tab = self.post("window/new", json!({"type": "tab"})).await;
+        self.post("window", json!({"handle": tab["handle"]})).await;
+        self.open(url).await;
+    }
+
+    /// Makes the page's confirmations return `answer`. The last one's text is in `window.question`.
+    pub async fn answer_questions(&self, answer: bool) {
+        let confirm = format!("(question) => {{ window.question = question; return {answer}; }}");
+        self.eval(&format!("window.question = ''; window.confirm = {confirm}"))
+            .await;
+    }
+
     /// Runs `body` as a JavaScript function in the current document and returns its result.
     pub async fn eval(&self, body: &str) -> Value {
         self.post("execute/sync", json!({"script": body, "args": []}))

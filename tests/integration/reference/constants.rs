@@ -31,6 +31,12 @@ impl Constant {
         if let Some(seconds) = expression.strip_prefix("Duration::from_secs(") {
             return time(product(seconds));
         }
+        if let Some(hours) = expression.strip_prefix("Duration::from_hours(") {
+            return time(product(hours) * 3_600);
+        }
+        if let Some(minutes) = expression.strip_prefix("Duration::from_mins(") {
+            return time(product(minutes) * 60);
+        }
         if let Some(millis) = expression.strip_prefix("Duration::from_millis(") {
             return format!("{} ms", count(product(millis)));
         }

@@ -38,7 +38,7 @@ const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /
                         /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
                         /peer/services/x/canary /peer/routes /peer/tls/certificates \
                         /peer/tls/settings /peer/services/x/runs /peer/alerts \
-                        /peer/deletions /peer/stacks /peer/stacks/x /peer/stacks/x/releases \
+                        /peer/deletions /peer/stacks /peer/stacks/x /peer/stacks/x/stats /peer/stacks/x/releases \
                         /peer/whoami /peer/metrics";
 
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.

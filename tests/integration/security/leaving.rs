@@ -149,10 +149,14 @@ async fn leave_fails_when_another_operator_ends_the_drain() {
     let node2 = AgentProcess::start(root.path(), 2, &join).await;
     node2.wait_for_ready_nodes(2).await;
 
-    // This task has no other node to go to, so the drain cannot finish.
-    let create = "service create --name pinned --constraint node.hostname==node2 \
-                  --update-monitor 100ms --update-order start-first demo/greeter:1";
+    // The drain waits for this job, which never ends.
+    let create = "service create -d --name job --mode replicated-job \
+                  --constraint node.hostname==node2 demo/greeter:1";
     node2.run(create).await;
+    wait_for_output(&mut node2.peer("service ps job"), |list| {
+        list.contains("Running ")
+    })
+    .await;
 
     for availability in ["active", "pause"] {
         let end_drain = async {
@@ -164,7 +168,9 @@ async fn leave_fails_when_another_operator_ends_the_drain() {
         let mut leave = node2.peer("leave");
         let (output, ()) = tokio::join!(leave.run(), end_drain);
 
-        output.expect_error(&format!("availability was changed to {availability}"));
+        output.expect_error(&format!(
+            "availability of node2 was changed to {availability}"
+        ));
         node1.wait_for_ready_nodes(2).await;
     }
 }

@@ -72,7 +72,11 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
     let id = node1.id();
     for path in [
         "/stream",
-        "/logs/ID/follow",
+        "/logs/services/ID",
+        "/crashes/ID",
+        "/drain-plan/ID",
+        "/login/key",
+        "/usage/stacks/ID",
         "/history/ID",
         "/network/ID",
         "/routes",

@@ -53,6 +53,7 @@ mod mesh;
 mod migrate;
 mod networks;
 mod newer_engine;
+mod operation;
 mod port_forward;
 mod private_ports;
 mod registries;

@@ -4,6 +4,7 @@ use crate::cluster::{self, next_node};
 use crate::database::Writer;
 use crate::load::{Load, assert_no_failure};
 use crate::machines::{Machines, NODES, on_all_nodes};
+use std::collections::BTreeMap;
 
 /// Creates a global service whose tasks need 5 s to stop. Each then resolves the name of a service,
 /// and records the result in its node's `/var/log/stopped`.
@@ -18,6 +19,13 @@ const LIMIT_WAIT_FOR_NETWORK: &str = r#"
     mkdir /etc/systemd/system/systemd-networkd-wait-online.service.d
     printf '[Service]\nTimeoutStartSec=1\n' \
         >/etc/systemd/system/systemd-networkd-wait-online.service.d/short.conf"#;
+
+/// Patches a machine, once the test has taken it out of the load as a load balancer would.
+const REBOOT_CLUSTER: &str = "nohup peer cluster reboot --yes --exec '
+    touch /run/drained
+    until test -e /run/without-load; do sleep 1; done
+    echo patching
+    cat /proc/sys/kernel/random/boot_id >>/root/patched' >reboot.log 2>&1 </dev/null &";
 
 fn shut_down(machines: &Machines, node: usize) {
     // The connection may end before the command has returned.
@@ -76,4 +84,70 @@ fn cluster_returns_after_reboot_of_all_nodes_with_late_network() {
 
     let first_event = "journalctl -b -o cat | grep -m 1 -oE 'Started peer|en.*: Gained carrier'";
     assert_eq!(machines.run(3, first_event), "Started peer");
+}
+
+/// Returns the node on which the command of [`REBOOT_CLUSTER`] runs.
+fn wait_for_drained_node(machines: &Machines) -> usize {
+    let mut drained = None;
+    machines.wait_until("a node is drained", || {
+        let log = machines.run(1, "cat reboot.log");
+        assert!(!log.contains("error: "), "{log}");
+
+        let is_drained = |node: &usize| {
+            machines
+                .try_run(*node, "test -e /run/drained")
+                .status
+                .success()
+        };
+        drained = NODES.into_iter().find(is_drained);
+        drained.is_some()
+    });
+    drained.unwrap()
+}
+
+#[test]
+fn cluster_reboot_patches_all_nodes_and_fails_no_request() {
+    let machines = cluster::start();
+    let mut loads = BTreeMap::from(NODES.map(|node| (node, Load::on_stack(node))));
+    let writer = Writer::start(2);
+    machines.run(1, REBOOT_CLUSTER);
+
+    for _ in NODES {
+        let node = wait_for_drained_node(&machines);
+        assert_no_failure(loads.remove(&node).unwrap());
+        machines.run(node, "touch /run/without-load");
+
+        machines.wait_until_off(node);
+        machines.power_on(node, &[]);
+        machines.wait_for_success(node, "peer status | grep '3 ready'");
+        cluster::wait_until_stack_responds(&machines);
+        loads.insert(node, Load::on_stack(node));
+    }
+
+    // The command ran on node 1, which finishes the work after its own boot.
+    machines.wait_for_success(
+        1,
+        "! test -e /etc/systemd/system/peer-reboot-finish.service",
+    );
+    cluster::wait_until_healthy(&machines);
+    assert_no_failure(loads.into_values().flatten());
+    writer.assert_nothing_lost();
+
+    let log = machines.run(
+        1,
+        "cat reboot.log; journalctl -b -o cat -u peer-reboot-finish",
+    );
+    machines.log(&log);
+    for node in NODES {
+        assert!(log.contains(&format!("node{node} | patching")), "{log}");
+        assert!(log.contains(&format!("node{node} was rebooted")), "{log}");
+        assert_eq!(machines.run(node, "wc -l <patched"), "1");
+        machines.run(node, "! cmp -s patched /proc/sys/kernel/random/boot_id");
+        machines.run(node, "docker ps | grep shop_web");
+    }
+    assert!(
+        log.contains("shop_db") && !log.contains("shop_web  "),
+        "{log}"
+    );
+    assert!(!machines.run(1, "peer node ls").contains("Drain"));
 }

@@ -197,6 +197,8 @@ pub async fn assert_accessible(browser: &Browser, name: &str) {
         );
     }
 
+    browser.screenshot(&name.replace(['/', '#'], "-")).await;
+
     // At a width of 320 pixels (a small phone, or 400% zoom), only tables may scroll horizontally.
     let phone = json!({"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": false});
     browser
@@ -341,7 +343,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         .await;
     let count = browser
         .eval(
-            "return [...document.querySelectorAll('a[href], button, input, \
+            "return [...document.querySelectorAll('a[href], button:enabled, input, \
              [tabindex=\"0\"]')].filter((e) => e.getClientRects().length).length",
         )
         .await

@@ -1,4 +1,4 @@
-//! Tests of the last backup of a volume, and of the active alerts.
+//! Tests of the last backup of a volume, and of its condition.
 
 use super::accessibility::assert_accessible;
 use super::{Browser, dashboard_link};
@@ -26,12 +26,9 @@ async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
     let (addr, token) = dashboard_link(&cli.demo, 0);
     browser.open(&format!("http://{addr}/#token={token}")).await;
     browser
-        .wait_for_text(
-            "[data-part=alerts]",
-            r"PeerBackupMisconfigured\s+service web",
-        )
+        .wait_for_text(".banner a[href='#/service/web']", "Service web")
         .await;
-    assert_accessible(&browser, "the active alerts").await;
+    assert_accessible(&browser, "a condition").await;
 
     browser.eval("location.hash = '#/volumes'").await;
     browser

@@ -2,19 +2,26 @@
 
 use super::{Browser, assert_accessible, card_count, expose_model};
 use crate::support::http;
+use futures_util::stream::{self, Stream, StreamExt};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Bytes, Frame};
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use peer_io_util::web_socket;
 use serde_json::{Map, Value, json};
-use std::io;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 
 const NODES: usize = 200;
 const TASKS: usize = 5_000;
 /// The number of log lines in one event.
 const LOG_BATCH: usize = 500;
-const EVENT_STREAM_HEAD: &str =
-    "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
+type Body = UnsyncBoxBody<Bytes, !>;
 
 /// Returns a snapshot of a cluster that has a quorum, but no entries for nodes or services.
 fn empty_snapshot() -> Map<String, Value> {
@@ -28,7 +35,6 @@ fn empty_snapshot() -> Map<String, Value> {
         "epoch": 1,
         "quorum": true,
         "conditions": [],
-        "alerts": [],
     });
     Map::from_iter([("cluster".to_owned(), cluster)])
 }
@@ -84,7 +90,7 @@ fn small_snapshot() -> Map<String, Value> {
         "image": "shop:2",
         "ports": [],
         "rollout": rollout,
-        "previous": true,
+        "state": "updating",
         "parallelism": 1,
         "order": "stop-first",
         "cpu": 500_000_000,
@@ -106,6 +112,7 @@ fn small_snapshot() -> Map<String, Value> {
         task["node"] = json!("n0");
         task["slot"] = json!(slot + 1);
         task["desired"] = json!(desired);
+        task["state"] = json!(if slot == 3 { "draining" } else { phase });
         task["current"] = json!(slot != 3);
         task["image"] = json!(if slot == 3 { "shop:1" } else { "shop:2" });
         snapshot.insert(format!("task/t{slot}"), task);
@@ -151,7 +158,7 @@ fn large_snapshot() -> Map<String, Value> {
             "image": "demo/greeter:1",
             "ports": [],
             "rollout": null,
-            "previous": false,
+            "state": "healthy",
             "parallelism": 1,
             "order": "stop-first",
             "cpu": 100_000_000,
@@ -175,6 +182,7 @@ fn fake_task(index: usize, phase: &str) -> Value {
         "node": format!("n{}", index % NODES),
         "image": "demo/greeter:1",
         "desired": "running",
+        "state": phase,
         "phase": phase,
         "attempt": 0,
         "error": null,
@@ -184,14 +192,23 @@ fn fake_task(index: usize, phase: &str) -> Value {
     })
 }
 
-fn asset_response(path: &str) -> String {
+fn response(kind: &str, parts: impl Stream<Item = String> + Send + 'static) -> Response<Body> {
+    let frames = parts.map(|text| Ok(Frame::data(Bytes::from(text))));
+    let response = Response::builder().header(CONTENT_TYPE, kind);
+    response
+        .body(StreamBody::new(frames).boxed_unsync())
+        .unwrap()
+}
+
+fn asset_response(path: &str) -> Response<Body> {
     let path = if path == "/" { "/index.html" } else { path };
     let Ok(text) = std::fs::read_to_string(format!(
         "{}/src/interface/dashboard/src/assets{path}",
         env!("CARGO_MANIFEST_DIR")
     )) else {
-        return "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
-            .to_owned();
+        let mut response = response("text/plain", stream::empty());
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        return response;
     };
 
     let kind = match path.rsplit('.').next() {
@@ -200,11 +217,7 @@ fn asset_response(path: &str) -> String {
         Some("svg") => "image/svg+xml",
         _ => "text/html",
     };
-    format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: {kind}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n\
-         {text}",
-        text.len()
-    )
+    response(kind, stream::iter([text]))
 }
 
 /// Serves the dashboard's assets, endless logs and a fake update stream. The stream sends
@@ -216,74 +229,60 @@ async fn serve_fake_dashboard(
 ) {
     loop {
         let (socket, _) = listener.accept().await.unwrap();
-        tokio::spawn(serve_request(socket, snapshot.clone(), changing_tasks));
+        let snapshot = snapshot.clone();
+        let respond = move |request: hyper::Request<_>| {
+            ready(respond(request.uri().path(), &snapshot, changing_tasks))
+        };
+        tokio::spawn(async move {
+            web_socket::serve(&http1::Builder::new(), TokioIo::new(socket), respond).await
+        });
     }
 }
 
-/// Responds to one request. A stream ends with an error when the browser disconnects.
-async fn serve_request(
-    mut socket: TcpStream,
-    snapshot: Map<String, Value>,
-    changing_tasks: usize,
-) -> io::Result<()> {
-    let mut request = [0u8; 4096];
-    let count = socket.read(&mut request).await.unwrap_or(0);
-    let request = String::from_utf8_lossy(&request[..count]);
-    let request_line = request.lines().next().unwrap_or_default();
-
-    match request_line.split(' ').nth(1).unwrap_or_default() {
-        "/logs/s0/follow" => stream_logs(socket).await,
-        "/stream" => stream_updates(socket, snapshot, changing_tasks).await,
-        path => socket.write_all(asset_response(path).as_bytes()).await,
+fn respond(path: &str, snapshot: &Map<String, Value>, changing_tasks: usize) -> Response<Body> {
+    let viewer = json!({"name": "ann", "role": "admin", "stacks": []});
+    match path {
+        "/viewer" => response("application/json", stream::iter([viewer.to_string()])),
+        "/logs/services/s0" => response("text/event-stream", log_events()),
+        "/stream" => response("text/event-stream", update_events(snapshot, changing_tasks)),
+        path => asset_response(path),
     }
 }
 
-async fn stream_logs(mut socket: TcpStream) -> io::Result<()> {
-    socket.write_all(EVENT_STREAM_HEAD.as_bytes()).await?;
-
-    let mut start = 0;
-    loop {
-        let lines: Value = (start..start + LOG_BATCH).map(log_line).collect();
-        let event = format!("event: lines\ndata: {lines}\n\n");
-        socket.write_all(event.as_bytes()).await?;
-
-        start += LOG_BATCH;
+fn log_events() -> impl Stream<Item = String> {
+    stream::iter((0..).step_by(LOG_BATCH)).then(async |start| {
         tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+        let lines: Value = (start..start + LOG_BATCH).map(log_line).collect();
+        format!("event: lines\ndata: {lines}\n\n")
+    })
 }
 
 fn log_line(number: usize) -> Value {
     json!({"task": "t2", "at": 0, "stderr": false, "text": format!("<img> line {number}")})
 }
 
-async fn stream_updates(
-    mut socket: TcpStream,
-    snapshot: Map<String, Value>,
+fn update_events(
+    snapshot: &Map<String, Value>,
     changing_tasks: usize,
-) -> io::Result<()> {
-    let snapshot = Value::Object(snapshot);
-    let event = format!("{EVENT_STREAM_HEAD}event: snapshot\ndata: {snapshot}\n\n");
-    socket.write_all(event.as_bytes()).await?;
+) -> impl Stream<Item = String> + use<> {
+    let first = format!("event: snapshot\ndata: {}\n\n", json!(snapshot));
 
     // Each change carries the time at which it was sent.
-    for index in (0..changing_tasks).cycle() {
-        for phase in ["failed", "running"] {
-            let sent = UNIX_EPOCH.elapsed().unwrap().as_millis();
-            let mut task = fake_task(index, phase);
-            task["error"] = json!(format!("sent at {sent}"));
+    let phases = (0..changing_tasks).flat_map(|index| [(index, "failed"), (index, "running")]);
+    let changes = stream::iter(phases.cycle()).then(async |(index, phase)| {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let sent = UNIX_EPOCH.elapsed().unwrap().as_millis();
+        let mut task = fake_task(index, phase);
+        task["error"] = json!(format!("sent at {sent}"));
+        let change = json!({format!("task/t{index}"): task});
+        format!("event: change\ndata: {change}\n\n")
+    });
 
-            let change = json!({format!("task/t{index}"): task});
-            let event = format!("event: change\ndata: {change}\n\n");
-            socket.write_all(event.as_bytes()).await?;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    }
-
-    // No task changes. Send keepalives until the browser disconnects.
-    loop {
-        socket.write_all(b":\n\n").await?;
+    let keepalives = stream::repeat(":\n\n").then(async |text| {
         tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+        text.to_owned()
+    });
+    stream::iter([first]).chain(changes).chain(keepalives)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -383,7 +382,7 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
+async fn followed_logs_are_bounded_and_can_be_paused() {
     let browser = Browser::start(1280, 900).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -422,15 +421,11 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
         .await;
 
     let last = first + 1_999;
-    browser
-        .type_text(".toolbar input", &format!("LINE {last}"))
-        .await;
     // The markup in the line is shown as text.
     browser
-        .wait_for_text(".log", &format!(r"^\S+\sweb\.3\.t2\s<img> line {last}$"))
+        .wait_for_text(".log", &format!(r"\sweb\.3\.t2\s<img> line {last}$"))
         .await;
 
-    browser.type_text(".toolbar input", "line").await;
     browser.click(".toolbar button").await;
     browser
         .wait_until("newer lines", &format!("{first_number} > {last}"))

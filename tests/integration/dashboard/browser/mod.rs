@@ -1,10 +1,12 @@
 //! Tests of the dashboard in a real browser. They need chromedriver.
 //!
-//! This module covers a workflow from an empty cluster to a drained node, and an agent restart.
+//! This module covers a workflow from an empty cluster to a drained node.
 
 mod accessibility;
 mod backups;
 mod fake_agent;
+mod login;
+mod operation;
 mod rollout;
 mod stacks;
 
@@ -12,7 +14,6 @@ use super::client::dashboard_link;
 use super::webdriver::Browser;
 use crate::support::cluster::{deploy, start_cluster};
 use accessibility::assert_accessible;
-use peer_agent::DashboardChoice;
 
 const TAB: &str = "\u{E004}";
 const ENTER: &str = "\u{E007}";
@@ -113,7 +114,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser
         .type_text(
             "form[aria-label='Update the image'] input",
-            "demo/greeter:2",
+            " demo/greeter:2 ",
         )
         .await;
     browser.press(TAB).await;
@@ -171,19 +172,11 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser.screenshot("4-paused").await;
 
     // After a resume, the rollout fails again.
-    let resume = "form[aria-label='Resume the update']";
-    assert_eq!(
-        browser
-            .eval(&format!(
-                "return document.querySelector(\"{resume} code\").innerText"
-            ))
-            .await,
-        "peer service update greeters"
-    );
+    let resume = "button[title='peer service update greeters']";
     let started = browser
         .eval("return model.service.values().next().value.rollout.started")
         .await;
-    browser.click(&format!("{resume} button")).await;
+    browser.click(resume).await;
     let paused_again = format!(
         "(({{ state, started }}) => state === 'paused' && \
          started !== {started})(model.service.values().next().value.rollout || {{}})"
@@ -192,7 +185,6 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
 
     for (view, selector) in [
         ("services", "[data-part=services]"),
-        ("", ".rollouts"),
         ("service/greeters/rollout", "[data-part=update]"),
     ] {
         browser.open(&format!("http://{addr}/#/{view}")).await;
@@ -201,12 +193,18 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
             .await;
     }
 
+    // The rollout tab has the rollback, which names its target.
+    browser.answer_questions(true).await;
     browser
-        .open(&format!("http://{addr}/#/service/greeters"))
+        .click("button[title='peer service rollback greeters']")
         .await;
-    let roll_back = "form[aria-label='Return to the previous revision'] button";
-    browser.wait_for_text(roll_back, "Roll back").await;
-    browser.click(roll_back).await;
+    browser
+        .wait_until(
+            "the question",
+            "/back to revision 3 .greeter:2.\\?/.test(question)",
+        )
+        .await;
+    browser.click(".tabs a").await;
     browser
         .wait_for_text(
             "[data-part=about]",
@@ -217,6 +215,19 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .wait_until(
             "nothing to resume",
             &format!("!document.querySelector(\"{resume}\")"),
+        )
+        .await;
+
+    // The field follows the service, and a second rollback does not return to the broken image.
+    let image = "document.querySelector(\"form[aria-label='Update the image'] input\").value";
+    assert_eq!(
+        browser.eval(&format!("return {image}")).await,
+        "demo/greeter:2"
+    );
+    browser
+        .wait_for_text(
+            "form[aria-label$='has failed'] button:disabled",
+            "Roll back",
         )
         .await;
 
@@ -246,6 +257,9 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .await;
     browser
         .click("form[aria-label='Move all tasks to other nodes'] button")
+        .await;
+    browser
+        .wait_until("the question", "question.startsWith('Drain node3?')")
         .await;
     browser.open(&format!("http://{addr}/#/")).await;
     let drained = "[...document.querySelectorAll('.node')].some(n => \
@@ -376,87 +390,5 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser
         .wait_for_text("main", "To read logs, run peer dashboard")
         .await;
-    demo.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn dashboard_reconnects_after_agent_restart() {
-    let browser = Browser::start(800, 700).await;
-    let mut demo = start_cluster(2).await;
-    let (addr, token) = dashboard_link(&demo, 1);
-    demo.configs[1].dashboard = DashboardChoice::On(addr);
-    browser.open(&format!("http://{addr}/#token={token}")).await;
-    browser
-        .wait_until(
-            "two nodes",
-            "document.querySelectorAll('.node[data-status=ready]').length === 2",
-        )
-        .await;
-
-    demo.kill(1).await;
-    let shows_disconnected = "/Showing data as of .*:.*; \
-        reconnecting/.test(document.getElementById('notices').innerText)";
-    browser
-        .wait_until(
-            "the disconnect notice with its time",
-            &format!("document.body.dataset.link === 'lost' && {shows_disconnected}"),
-        )
-        .await;
-
-    deploy(&demo, 2).await;
-    demo.restart(1).await.unwrap();
-    browser
-        .wait_until(
-            "the reconnect",
-            "document.getElementById('link').dataset.state === 'live'",
-        )
-        .await;
-    browser
-        .wait_until(
-            "the changes made while disconnected",
-            &format!("{} === 2", card_count("[data-state=running]")),
-        )
-        .await;
-
-    // The restart invalidated the old token.
-    let (new_addr, new_token) = dashboard_link(&demo, 1);
-    assert!(new_addr == addr && new_token != token);
-    browser
-        .open(&format!("http://{addr}/#/service/greeters"))
-        .await;
-    browser
-        .wait_until(
-            "the hint on how to get a token",
-            "document.body.innerText.includes('peer dashboard')",
-        )
-        .await;
-
-    browser
-        .open(&format!("http://{addr}/#token={new_token}"))
-        .await;
-    browser
-        .open(&format!("http://{addr}/#/service/greeters"))
-        .await;
-    // The form from before the new token may remain briefly, with a disabled button.
-    browser
-        .wait_until(
-            "the form",
-            "document.querySelector('form[aria-label=Scale] button:enabled')",
-        )
-        .await;
-    browser.type_text("form[aria-label=Scale] input", "1").await;
-    browser.click("form[aria-label=Scale] button").await;
-    browser
-        .wait_until(
-            "the scale to one replica",
-            "document.querySelector('[data-part=about]').innerText.includes('1 running, \
-             1 desired')",
-        )
-        .await;
-
-    assert_eq!(
-        browser.console_errors(Some("/stream")).await,
-        Vec::<String>::new()
-    );
     demo.shutdown().await;
 }

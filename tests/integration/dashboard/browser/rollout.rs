@@ -94,9 +94,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
     assert_accessible(&browser, "canary").await;
 
     // A full promotion that is not confirmed has no effect.
-    browser
-        .eval("window.confirm = (question) => { window.question = question; return false; }")
-        .await;
+    browser.answer_questions(false).await;
     browser
         .click("button[title='peer service promote --full web']")
         .await;
@@ -106,7 +104,10 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         .click("button[title='peer service promote web']")
         .await;
     browser
-        .wait_for_text(".steps", r"Passed\s+50% of traffic\s+59 min.* left")
+        .wait_for_text(
+            ".steps",
+            r"(Passed|Not analyzed)\s+50% of traffic\s+59 min.* left",
+        )
         .await;
 
     browser

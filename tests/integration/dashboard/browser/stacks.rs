@@ -73,7 +73,7 @@ async fn stack_shows_its_state_urls_expiry_and_releases_as_text() {
 
     browser.click(".stacks h2 a").await;
     let rows = concat!(
-        r"#2\s+failed\s+deploy[^]*uid \d+\s+<img>\s+local changes\s+Service shop_web did not",
+        r"#2\s+failed\s+deploy[^]*\S+\s+<img>\s+local changes\s+Service shop_web did not",
         r"[^]*#1\s+succeeded\s+deploy[^]*0123456\s*$",
     );
     browser.wait_for_text("[data-part=releases]", rows).await;
