@@ -45,6 +45,7 @@ async fn stack_logs_are_merged_in_time_order_and_filtered() {
         ("--grep (?i)FIRST|third".to_owned(), vec!["first", "third"]),
         ("--grep first --tail 1".to_owned(), vec!["first"]),
         ("--tail 1".to_owned(), vec![]),
+        ("--until 1d".to_owned(), vec![]),
         (format!("--since {time}"), vec!["second", "third"]),
         (format!("--until {time}"), vec!["first"]),
     ] {
@@ -193,9 +194,29 @@ async fn drain_with_wait_checks_first_and_returns_when_tasks_have_moved() {
     let tasks = cli.command(0, list).run().await.expect_success();
     assert_eq!(tasks.matches("node1/Running").count(), 4, "{tasks}");
 
+    assert!(cli.run(0, "service logs web.2").await.starts_with("web.2."));
+
     let last = "node update --availability drain --wait node1";
     cli.try_run(0, last)
         .await
         .expect_error("cannot finish\n  web: ");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_with_wait_fails_if_the_replacement_keeps_crashing() {
+    let cli = CliHarness::start(PEER, 2).await;
+    cli.run(0, "node update --availability pause node2").await;
+    cli.run(
+        0,
+        "service create -d --name web --restart-delay 1s demo/greeter:bad",
+    )
+    .await;
+    cli.wait_for_output(0, "service ps web", |text| text.contains("node1"))
+        .await;
+    cli.run(0, "node update --availability active node2").await;
+
+    let drain = "node update --availability drain --wait --timeout 8s node1";
+    cli.try_run(0, drain).await.expect_error("timed out");
     cli.demo.shutdown().await;
 }

@@ -153,9 +153,10 @@ async fn leave_fails_when_another_operator_ends_the_drain() {
     let create = "service create -d --name job --mode replicated-job \
                   --constraint node.hostname==node2 demo/greeter:1";
     node2.run(create).await;
-    wait_for_output(&mut node2.peer("service ps job"), |list| {
-        list.contains("Running ")
-    })
+    wait_for_output(
+        &mut node2.peer("service ps --format {{.CurrentState}} job"),
+        |list| list.contains("Running "),
+    )
     .await;
 
     for availability in ["active", "pause"] {

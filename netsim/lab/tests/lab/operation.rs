@@ -1,5 +1,5 @@
-//! Daily operation on real engines: an out-of-memory kill, a search of logs, usage, and a volume that
-//! moves away and back.
+//! Daily operation on real engines: an out-of-memory kill, a search of logs, usage, and a volume
+//! that moves away and back.
 
 use crate::support::{Cluster, output_text};
 use netsim_lab::busybox_image;
@@ -42,9 +42,30 @@ fn out_of_memory_kill_is_a_condition_and_outlasts_updates() {
 }
 
 #[test]
+fn kill_of_one_process_is_a_crash_and_a_condition() {
+    let cluster = Cluster::shared(2);
+    let program = "sh -c 'sleep 1; tail /dev/zero; exec sleep 9999'";
+    cluster.run(
+        1,
+        &format!(
+            "{CREATE} shop_pool --limit-memory 16M {} {program}",
+            busybox_image()
+        ),
+    );
+
+    wait_for_text(&cluster, "peer status", "out-of-memory");
+    let crashes = cluster.run(1, "peer service crashes shop_pool");
+    assert!(
+        crashes.contains("one of its processes was killed"),
+        "{crashes}"
+    );
+    cluster.tear_down();
+}
+
+#[test]
 fn search_finds_the_last_matches_among_old_lines() {
     let cluster = Cluster::shared(2);
-    let program = "sh -c 'seq 20000; exec sleep 9999'";
+    let program = "sh -c 'seq 20000; printf \"x%40000s\\n\" end; exec sleep 9999'";
     cluster.run(
         1,
         &format!(
@@ -55,6 +76,14 @@ fn search_finds_the_last_matches_among_old_lines() {
 
     let search = "peer stack logs --raw --grep '^7+$' --tail 2 shop | sort -n | xargs";
     wait_for_text(&cluster, search, "777 777 7777 7777\n");
+
+    // The engine splits this line into three parts.
+    let long = "peer service logs --raw --grep '^x +end$' shop_count | wc -c";
+    wait_for_text(&cluster, long, "80004\n");
+    assert_eq!(
+        cluster.run(1, "peer service logs --raw --tail 1 shop_count | wc -c"),
+        "80004\n"
+    );
 
     let follow = "timeout 5 peer stack logs --raw --follow --grep '^7+$' --tail 1 shop | xargs";
     assert_eq!(cluster.run(1, follow), "7777 7777\n");
@@ -85,17 +114,28 @@ fn volume_moves_back_unless_its_old_copy_was_changed() {
         "3 /data/rows",
     );
 
+    // The old copy changes while a move to it is stopping the task.
     cluster.run(1, "peer node update --availability active node2");
-    let write = [
-        "run",
-        "--rm",
-        "-v",
-        "data:/data",
-        &image,
-        "touch",
-        "/data/by-hand",
-    ];
-    cluster.docker(2, &write);
+    cluster.run(1, "peer service update --stop-grace-period 8s shop_db");
+    let moving = std::thread::scope(|scope| {
+        let moving = scope.spawn(|| cluster.try_run(1, "peer volume move data node2"));
+        wait_for_text(&cluster, "peer volume inspect data", "moved");
+        cluster.docker(
+            2,
+            &[
+                "run",
+                "--rm",
+                "-v",
+                "data:/data",
+                &image,
+                "touch",
+                "/data/by-hand",
+            ],
+        );
+        output_text(&moving.join().unwrap())
+    });
+    assert!(moving.contains("has changed during the move"), "{moving}");
+
     let refusal = output_text(&cluster.try_run(1, "peer volume move data node2"));
     assert!(refusal.contains("node2 already has data"), "{refusal}");
     cluster.tear_down();

@@ -1,4 +1,5 @@
-//! Tests of `-H ssh://`, `peer node add` and `peer cluster upgrade` against real SSH servers.
+//! Tests of `-H ssh://`, `peer node add`, `peer cluster upgrade` and `peer cluster reboot` against
+//! real SSH servers.
 //!
 //! Machines 1 to 3 become the nodes, and machine 4 is the operator's workstation. Machine 2 is
 //! installed from the `.deb`, and machine 3 becomes a worker.
@@ -94,6 +95,46 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
             )
             .is_empty()
     });
+    machines.tear_down();
+}
+
+#[test]
+fn cluster_reboot_stops_at_failure_and_continues_with_locked_nodes() {
+    let machines = Fixture::up(4);
+    machines.copy_release(WORKSTATION);
+    machines.run(WORKSTATION, "sh release/install.sh release/*.tar.gz");
+    machines.run(
+        WORKSTATION,
+        "peer node add --init admin@node1 admin@node2 admin@node3",
+    );
+
+    let peer = |args: &str| machines.run(WORKSTATION, &format!("{PEER} {args}"));
+    peer(&format!(
+        "service create -q --name web --replicas 3 --update-monitor 500ms {}",
+        image("1")
+    ));
+    peer("cluster settings --autolock on");
+
+    let patch = "seq 1000; test ! -e /root/broken && echo >>/root/patched";
+    let reboot = format!("cluster reboot --yes --exec '{patch}'");
+    machines.run(3, "touch broken");
+    let expected = ["node3 | 1000\n", "node3: the command has failed"];
+    assert_fails(&machines, &format!("{PEER} {reboot}"), &expected);
+    assert!(peer("status").contains("reboot-unfinished"));
+
+    machines.run(3, "rm broken");
+    let output = peer(&format!("{reboot} 2>&1"));
+    assert_eq!(output.matches("node3 | ").count(), 1_000, "{output}");
+    assert!(output.contains("node2 was already rebooted"), "{output}");
+
+    for node in 1..=3 {
+        assert_eq!(machines.run(node, "wc -l <patched").trim(), "1");
+        machines.run(
+            node,
+            "test patched -ot /run/systemd/system && docker ps | grep web",
+        );
+    }
+    assert!(!peer("node ls").contains("Drain"));
     machines.tear_down();
 }
 

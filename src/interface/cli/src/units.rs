@@ -8,7 +8,9 @@ use std::time::Duration;
 
 /// The value of a `--since` or `--until` flag is not a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected a duration (10m), a time (2026-11-22T20:26:09Z) or a Unix timestamp")]
+#[error(
+    "expected a duration (10m, 2d), a time with its zone (2026-11-22T20:26:09Z) or a Unix timestamp"
+)]
 pub struct InvalidTime;
 
 /// The value of a `--since` or `--until` flag: a relative or an absolute time.
@@ -23,7 +25,7 @@ pub enum Since {
 /// Parses a duration ("10m"), an RFC 3339 time ("2026-11-22T20:26:09Z") or a Unix timestamp.
 pub fn parse_since(text: &str) -> Result<Since, InvalidTime> {
     // As in the docker CLI, "0" is the Unix epoch and "0s" is now.
-    if let Ok(Nanos(nanos)) = text.parse()
+    if let Ok(Nanos(nanos)) = parse_lifetime(text)
         && text != "0"
     {
         return Ok(Since::Ago(nanos));

@@ -2,8 +2,8 @@
 //!
 //! While the agent is down, any local process can bind its port and capture the token from an open
 //! tab. The token is therefore new at every start. A browser that has the token also fetches the
-//! *login key*, which lasts, and never sends it. To get the next token, it signs a challenge that is
-//! also new at every start, so a captured signature is useless too.
+//! *login key*, which lasts, and never sends it. To get the next token, it signs a challenge that
+//! is also new at every start, so a captured signature is useless too.
 
 use super::DashboardState;
 use axum::extract::State;

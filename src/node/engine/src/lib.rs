@@ -160,6 +160,24 @@ impl AnyEngine {
         }
     }
 
+    /// Like [`Self::container_usage`], but sends a request to the engine. That costs more, and also
+    /// works if the engine has another pid namespace.
+    pub async fn request_usage(&self, id: &str) -> usage::ContainerUsage {
+        match self {
+            Self::Docker(engine) => engine.request_usage(id).await.unwrap_or_default(),
+            Self::Demo(engine) => engine.container_usage(id),
+        }
+    }
+
+    /// Yields the id of the container each time that the kernel kills a process in one of `owner`
+    /// for lack of memory. It ends when the engine fails.
+    pub fn memory_kills(&self, owner: ContainerOwner) -> BoxStream<'static, String> {
+        match self {
+            Self::Docker(engine) => engine.memory_kills(owner),
+            Self::Demo(_) => Box::pin(futures_util::stream::pending()),
+        }
+    }
+
     /// Sends the container's log lines that match `query` to `out`. In follow mode, continues until
     /// the log ends.
     pub async fn container_logs(

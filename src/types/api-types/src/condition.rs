@@ -367,7 +367,7 @@ string_enum! {
         /// ends once the task has run for twice the time between its last two exits, but for
         /// `failures::MIN_STABLE_RUN` to `failures::MAX_STABLE_RUN`. Severity: error.
         CrashLoop = "crash-loop",
-        /// The kernel has killed a task for lack of memory in the last
+        /// The kernel has killed a process of a task for lack of memory in the last
         /// `crashes::MEMORY_REPORT_TIME`. It ends earlier if the service's memory limit changes.
         /// Severity: warning.
         OutOfMemory = "out-of-memory",
@@ -426,6 +426,9 @@ string_enum! {
         CanaryWaiting = "canary-waiting",
         /// A service's tasks cannot leave a drained node. Severity: error.
         DrainStuck = "drain-stuck",
+        /// `peer cluster reboot` has drained a node, and is still running or has stopped there.
+        /// Severity: warning.
+        RebootUnfinished = "reboot-unfinished",
         /// Requests wait in a node's queue for a quorum. Severity: warning.
         RequestsQueued = "requests-queued",
         /// Queued requests were refused, have expired or have no known outcome. Severity: warning.

@@ -11,7 +11,8 @@ mod status;
 
 pub use status::{
     ERROR_LOST_LEADER_CONTACT, ERROR_MACHINE_SHUTDOWN, ERROR_OUT_OF_MEMORY,
-    ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus, is_crash, is_outage,
+    ERROR_PROCESS_OUT_OF_MEMORY, ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus,
+    is_crash, is_outage,
 };
 
 use crate::canary::CanaryPhase;

@@ -11,7 +11,7 @@ use crate::query::Query;
 use crate::query::describe::list;
 use crate::query::view::NodeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::nodes::{EngineState, Liveness, NodeDescription};
+use peer_model::nodes::{Availability, EngineState, Liveness, NodeDescription, REBOOT_LABEL};
 use peer_model::problem::{MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem};
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -27,6 +27,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for node in nodes {
         let hostname = query.hostname(node.id);
         conditions.extend(absence(&node, &hostname));
+        conditions.extend(unfinished_reboot(&node, &hostname));
 
         // The reports of a node that is down are outdated.
         if node.liveness == Liveness::Down {
@@ -62,6 +63,24 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for problem in own {
         conditions.push(problem.to_condition(&hostname));
     }
+}
+
+fn unfinished_reboot(node: &NodeView, hostname: &str) -> Option<Condition> {
+    // The label has a third part once the command has drained the node.
+    let marker = node.spec.labels.get(REBOOT_LABEL)?;
+    if marker.split(',').count() < 3 || node.spec.availability != Availability::Drain {
+        return None;
+    }
+
+    Some(Condition::warning(
+        ConditionKind::RebootUnfinished,
+        Subject::node(hostname),
+        "`peer cluster reboot` has drained it, and has not finished with it",
+        format!(
+            "if that command has stopped, run it again, or run `peer node update --availability \
+             active {hostname}`"
+        ),
+    ))
 }
 
 /// Adds a warning for each hostname that several live nodes have. Other nodes do not count, because

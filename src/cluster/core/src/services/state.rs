@@ -65,8 +65,8 @@ impl ServiceView {
 }
 
 impl TaskView {
-    /// Returns the task's phase. It is `unknown` while the task's node is down, and `draining` for a
-    /// running task that gets no new traffic.
+    /// Returns the task's phase. It is `unknown` while the task's node is down, and `draining` for
+    /// a running task that gets no new traffic.
     pub fn state(&self, is_node_present: bool) -> &'static str {
         let status = self.status.as_ref();
         let phase = status.map_or(TaskPhase::Pending, |status| status.phase);

@@ -4,7 +4,10 @@ use crate::cluster::ClusterState;
 use crate::cluster::StoreExt;
 use crate::query::Query;
 use peer_model::ids::{PublicId, TaskId};
-use peer_model::tasks::{ERROR_OUT_OF_MEMORY, PastAttempt, TaskPhase, TaskStatus, is_crash};
+use peer_model::tasks::{
+    ERROR_OUT_OF_MEMORY, ERROR_PROCESS_OUT_OF_MEMORY, PastAttempt, Task, TaskPhase, TaskStatus,
+    is_crash,
+};
 use peer_model::time::WallTime;
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +38,13 @@ pub struct CrashedAttempt {
     pub error: String,
     /// Its exit code, if the engine has reported one.
     pub exit_code: Option<i64>,
+    /// Whether only one of its processes has ended, and the container has kept running.
+    #[serde(default)]
+    pub has_survived: bool,
 }
 
 impl CrashedAttempt {
-    /// Returns true if the kernel has killed the container for lack of memory.
+    /// Returns true if the kernel has killed a process of the container for lack of memory.
     pub fn is_out_of_memory(&self) -> bool {
         self.error.ends_with(ERROR_OUT_OF_MEMORY)
     }
@@ -48,38 +54,56 @@ impl Query<'_> {
     /// Returns the crashes that the statuses of this node's tasks list. Hooks and one-off commands
     /// have none, because their runs record their results.
     pub fn local_crashes(&self) -> Vec<CrashedAttempt> {
-        let ClusterState { store, specs, .. } = self.cluster;
+        let store = &self.cluster.store;
 
         let mut crashes = Vec::new();
         for task in store.tasks_on(self.cluster.me()) {
-            let attempts = store.status_of(task).map(crashes_of).unwrap_or_default();
-            if attempts.is_empty() {
-                continue;
-            }
-
-            let service = store.service(task.service).filter(|it| it.owner.is_none());
-            let (Some(service), Some(spec)) = (service, specs.get(task.revision)) else {
-                continue;
-            };
-
-            for attempt in attempts {
-                crashes.push(CrashedAttempt {
-                    service: store.public_service_id(task),
-                    service_name: service.name.clone(),
-                    task: task.id,
-                    task_name: self.task_name(task.id).unwrap_or_default(),
-                    attempt: attempt.attempt,
-                    revision: task.revision.number(),
-                    image: spec.task.container.image.clone(),
-                    memory_limit: spec.task.resources.limit_memory,
-                    time: attempt.since,
-                    error: attempt.error,
-                    exit_code: attempt.exit_code,
-                });
+            for attempt in store.status_of(task).map(crashes_of).unwrap_or_default() {
+                crashes.extend(self.describe_crash(task, attempt));
             }
         }
-
         crashes
+    }
+
+    /// Describes the kill of one process, for lack of memory, in an attempt that keeps running.
+    pub fn survived_kill(
+        &self,
+        task: TaskId,
+        attempt: u32,
+        time: WallTime,
+    ) -> Option<CrashedAttempt> {
+        let kill = PastAttempt {
+            attempt,
+            phase: TaskPhase::Running,
+            since: time,
+            error: ERROR_PROCESS_OUT_OF_MEMORY.to_owned(),
+            exit_code: None,
+            container_id: None,
+        };
+        self.describe_crash(self.cluster.store.task(task)?, kill)
+    }
+
+    fn describe_crash(&self, task: &Task, attempt: PastAttempt) -> Option<CrashedAttempt> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let service = store
+            .service(task.service)
+            .filter(|it| it.owner.is_none())?;
+        let spec = specs.get(task.revision)?;
+
+        Some(CrashedAttempt {
+            service: store.public_service_id(task),
+            service_name: service.name.clone(),
+            task: task.id,
+            task_name: self.task_name(task.id).unwrap_or_default(),
+            attempt: attempt.attempt,
+            revision: task.revision.number(),
+            image: spec.task.container.image.clone(),
+            memory_limit: spec.task.resources.limit_memory,
+            time: attempt.since,
+            error: attempt.error,
+            exit_code: attempt.exit_code,
+            has_survived: attempt.phase == TaskPhase::Running,
+        })
     }
 }
 

@@ -293,7 +293,8 @@ command_output() {
         complete=$(($(wc -l <"$work/output") + 1))
     fi
 
-    head -n "$complete" "$work/output" | tail -n "+$1" | head -n 200 | cut -b -1000 | sed 's/^/|/'
+    last=$(($1 + 199 < complete ? $1 + 199 : complete))
+    [ "$1" -gt "$last" ] || sed -n "$1,${last}s/^/|/p" "$work/output" | cut -b -1000
 }
 
 # Reboots after the reply. The secret $1 lets the CLI recognize the host while its agent is locked.

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long a restarted node must stay healthy. It exceeds the time that such a node waits before it
-/// votes in leader elections again.
+/// How long a restarted node must stay healthy. It exceeds the time that such a node waits before
+/// it votes in leader elections again.
 pub const STABLE_FOR: Duration = Duration::from_secs(4);
 
 /// How long the cluster may be unhealthy between two nodes, for example during an election.
@@ -74,8 +74,8 @@ pub async fn open_host(
     Ok(MemberHost { platform, status })
 }
 
-/// Returns the index of the first of the nodes `ids` that is not the leader among `nodes`, so that the
-/// cluster needs only one election. If only the leader is left, returns 0.
+/// Returns the index of the first of the nodes `ids` that is not the leader among `nodes`, so that
+/// the cluster needs only one election. If only the leader is left, returns 0.
 pub fn next_to_restart<'a>(ids: impl IntoIterator<Item = &'a str>, nodes: &[Node]) -> usize {
     let leader = nodes.iter().find(|node| node.is_leader());
     let leader = leader.map(|node| node.id.as_str());

@@ -32,6 +32,9 @@ const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || exec sudo -n sh -c "$0"; eval "$0
 const RESULT_MARKER: &[u8] = b"\npeer-step-result ";
 /// The exit status of the step `probe` if the agent has exited.
 const AGENT_EXITED: &str = "3";
+/// The end of the script's error while another instance of it runs.
+const BUSY_ERROR: &str = "is using this host";
+
 /// How long a step, or one write of an upload, may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
@@ -120,6 +123,9 @@ impl HostShell {
             unparsed: Vec::new(),
         };
         shell.request(SCRIPT.as_bytes()).await.map_err(|error| {
+            if error.message().ends_with(BUSY_ERROR) {
+                return error.hint("wait until it has ended");
+            }
             error.hint(
                 "the host must run Linux with systemd, and the user must be root or have sudo \
                  without a password",

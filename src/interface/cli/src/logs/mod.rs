@@ -94,6 +94,11 @@ pub async fn print_logs(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let missing = print_lines(resource_path, args, client, console).await?;
+
+    // An agent that stops ends the stream, and may first lose its connections to healthy nodes.
+    if args.follow {
+        client.get_text("/nodes").await?;
+    }
     if missing.is_empty() {
         return Ok(());
     }

@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 /// How long an obstacle may last, so that a short fault of another node does not end the wait.
 const OBSTACLE_GRACE: Duration = Duration::from_secs(10);
 
+/// How long the replacements must keep running. It is the default monitoring time of an update.
+const STABLE_FOR: Duration = Duration::from_secs(5);
+
 /// Returns the plan for the node with this id or hostname.
 pub async fn plan(node: &str, client: &Client) -> ApiResult<Vec<DrainedTasks>> {
     client
@@ -76,12 +79,13 @@ pub struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    /// Waits until the tasks have left the node and their replacements run. Returns the version that
-    /// the node had just before the last check. A failure does not undo the drain.
+    /// Waits until the tasks have left the node and their replacements run. Returns the version
+    /// that the node had just before the last check. A failure does not undo the drain.
     pub async fn wait(&self, client: &Client, console: &mut Console) -> Result<u64, CliError> {
         let started = Instant::now();
         let mut last_progress = String::new();
         let mut last_change = started;
+        let mut last_unfinished = started;
 
         loop {
             let node = self.check_still_drained(client).await?;
@@ -91,8 +95,14 @@ impl Drain<'_> {
             }
 
             let Some(progress) = self.describe_progress(&left, client).await? else {
-                return Ok(node.version.index);
+                if self.moved_services().is_empty() || last_unfinished.elapsed() >= STABLE_FOR {
+                    return Ok(node.version.index);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             };
+
+            last_unfinished = Instant::now();
             if progress != last_progress {
                 console.note(&format!("{}: {progress}", self.name));
                 last_progress = progress;

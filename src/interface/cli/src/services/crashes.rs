@@ -24,7 +24,8 @@ Examples:
 
 /// List the crashes of a service in the last week, each with its last lines
 ///
-/// A crash is a container that has exited with an error, was killed, or has become unhealthy. Each
+/// A crash is a container that has exited with an error, was killed, has become unhealthy, or
+/// has lost a process for lack of memory. Each
 /// node keeps its crashes beyond updates, up to five of each revision. The newest is printed last.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -67,7 +68,8 @@ pub async fn crashes(
         console.print(&table_with_lines(&crashes, args.list.no_trunc))?;
     } else if unreachable.is_empty() {
         console.note(&format!(
-            "{} has not crashed in the last week",
+            "{0} has not crashed in the last week; for a task that cannot start, see: \
+             peer service ps --no-trunc {0}",
             args.service
         ));
     }

@@ -6,6 +6,7 @@ use crate::error::CliError;
 use crate::flag_values::parse_count;
 use crate::jobs::{self, RunRef};
 use crate::logs::{LogOptions, print_logs, task_path};
+use crate::stack::with_filter;
 use clap::Args;
 use peer_api_types::{Service, Task};
 
@@ -21,7 +22,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Logs {
-    /// Name or ID of a service or task
+    /// Name or ID of a service or task, or SERVICE.SLOT
     #[arg(value_name = "SERVICE|TASK")]
     service: String,
     /// Show only the tasks of this run of a job (see: peer service runs)
@@ -85,6 +86,10 @@ async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, Cl
         Err(error) => return Err(error.into()),
     }
 
+    if let Some(task) = newest_task_of_slot(name, client).await {
+        return Ok(task_path(&task.id));
+    }
+
     match client.get::<Task>(&task_path(name)).await {
         Ok(task) => Ok(task_path(&task.id)),
         Err(error) if error.is_not_found() => {
@@ -93,4 +98,20 @@ async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, Cl
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Finds a task by `SERVICE.SLOT`, which the start of its id may follow as in a line's prefix.
+async fn newest_task_of_slot(name: &str, client: &Client) -> Option<Task> {
+    let (service, rest) = name.split_once('.')?;
+    let (slot, id_start) = rest.split_once('.').unwrap_or((rest, ""));
+    let slot = Some(slot.parse().ok()?);
+
+    let service: Service = client.get(&service_path(service)).await.ok()?;
+    let path = with_filter("/tasks", "service", &service.id);
+    let mut tasks: Vec<Task> = client.get(&path).await.ok()?;
+
+    tasks.retain(|task| task.slot == slot && task.id.starts_with(id_start));
+    tasks
+        .into_iter()
+        .max_by_key(|task| task.created_at.parse::<jiff::Timestamp>().ok())
 }

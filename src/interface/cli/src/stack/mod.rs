@@ -162,7 +162,7 @@ pub async fn run(
 }
 
 /// Adds one filter to an API path.
-fn with_filter(path: &str, key: &str, value: &str) -> String {
+pub(crate) fn with_filter(path: &str, key: &str, value: &str) -> String {
     let filters = encode_filters(&[(key, value)]).unwrap_or_default();
     with_query(path, &[("filters", &filters)])
 }

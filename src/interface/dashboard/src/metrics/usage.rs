@@ -1,5 +1,5 @@
-//! Metrics of the resources that this node's tasks use. Their sums over all nodes are the figures of
-//! `peer stack stats`.
+//! Metrics of the resources that this node's tasks use. Their sums over all nodes are the figures
+//! of `peer stack stats`.
 
 use super::scrape::{Scrape, labels};
 use peer_api_types::ServiceStats;

@@ -8,7 +8,38 @@ use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::StreamExt;
 use peer_model::engine::{ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
+use std::future::ready;
 use tokio::sync::mpsc;
+
+/// The engine splits a longer line into parts of this size.
+const PART_BYTES: usize = 16 * 1024;
+
+/// A longer line stays split.
+const MAX_JOINED_BYTES: usize = 256 * 1024;
+
+/// A larger `tail` counts each part of a long line, which saves reading all lines twice.
+const MAX_EXACT_TAIL: u64 = 1_000;
+
+/// Joins the parts of long lines, so that a pattern sees each line as a whole.
+#[derive(Default)]
+struct LineJoiner {
+    /// The start of an unfinished line, for standard output and standard error.
+    unfinished: [Option<LogLine>; 2],
+}
+
+impl LineJoiner {
+    /// Returns the line that `part` completes.
+    fn push(&mut self, part: LogLine) -> Option<LogLine> {
+        let is_last = !is_unfinished(&part.text);
+        let unfinished = &mut self.unfinished[usize::from(part.stderr)];
+
+        match unfinished {
+            Some(line) => line.text.extend(part.text),
+            None => *unfinished = Some(part),
+        }
+        unfinished.take_if(|line| is_last || line.text.len() >= MAX_JOINED_BYTES)
+    }
+}
 
 impl DockerEngine {
     /// Sends the container's log lines that match `query` to `out`. In follow mode, continues while
@@ -20,9 +51,10 @@ impl DockerEngine {
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
         let is_running = matches!(container.state, ContainerState::Running { .. });
-        let tail = query
-            .tail
-            .map_or_else(|| "all".to_owned(), |lines| lines.to_string());
+        let tail = match query.tail {
+            Some(lines) => self.count_parts(container, lines).await?.to_string(),
+            None => "all".to_owned(),
+        };
         let options = LogsOptionsBuilder::default()
             .follow(query.follow && is_running)
             .stdout(query.stdout)
@@ -36,16 +68,18 @@ impl DockerEngine {
         let client = self.client(CALL_TIMEOUT)?;
         let mut stream = Box::pin(client.logs(&container.id, Some(options)));
 
+        let mut joiner = LineJoiner::default();
         loop {
             let output = tokio::select! {
+                biased;
                 () = out.closed() => return Ok(()),
                 output = stream.next() => output,
             };
 
             let (stderr, message) = match output {
-                None => return Ok(()),
+                None => break,
                 // The container was removed in the meantime.
-                Some(Err(error)) if status(&error) == Some(404) => return Ok(()),
+                Some(Err(error)) if status(&error) == Some(404) => break,
                 Some(Err(error)) => return Err(to_op_error(&error)),
                 Some(Ok(LogOutput::StdErr { message })) => (true, message),
                 Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => {
@@ -54,14 +88,54 @@ impl DockerEngine {
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
             };
 
-            let line = parse_line(container.task, stderr, &message);
-            if !query.in_time_range(&line) || !query.matches(&line.text) {
-                continue;
-            }
-            if out.send(LogItem::Line(line)).await.is_err() {
-                return Ok(());
+            if let Some(line) = joiner.push(parse_line(container.task, stderr, &message)) {
+                send_if_selected(line, query, out).await;
             }
         }
+
+        for line in joiner.unfinished.into_iter().flatten() {
+            send_if_selected(line, query, out).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of parts of the last `lines` lines, because the engine's `tail` counts
+    /// parts.
+    async fn count_parts(&self, container: &ObservedContainer, lines: u64) -> Result<u64, OpError> {
+        if lines == 0 || lines > MAX_EXACT_TAIL {
+            return Ok(lines);
+        }
+
+        let client = self.client(CALL_TIMEOUT)?;
+        let mut parts = lines;
+        for _ in 0..MAX_JOINED_BYTES / PART_BYTES {
+            // One more part shows whether the first of the others continues a line.
+            let options = LogsOptionsBuilder::default().stdout(true).stderr(true);
+            let options = options.tail(&(parts + 1).to_string()).build();
+            let outputs = client.logs(&container.id, Some(options));
+            let outputs = outputs.take_while(|output| ready(output.is_ok()));
+            let unfinished = outputs
+                .filter(|output| ready(output.as_ref().is_ok_and(|it| is_unfinished(it.as_ref()))));
+
+            let needed = lines + unfinished.count().await as u64;
+            if needed <= parts {
+                break;
+            }
+            parts = needed;
+        }
+        Ok(parts)
+    }
+}
+
+/// Returns true if the next part continues the line of this one.
+fn is_unfinished(part: &[u8]) -> bool {
+    part.len() == PART_BYTES && !part.ends_with(b"\n")
+}
+
+async fn send_if_selected(line: LogLine, query: &LogRequest, out: &mpsc::Sender<LogItem>) {
+    if query.in_time_range(&line) && query.matches(&line.text) {
+        // The caller notices that the receiver is gone.
+        let _ = out.send(LogItem::Line(line)).await;
     }
 }
 

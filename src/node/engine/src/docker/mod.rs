@@ -48,6 +48,7 @@ mod relocation;
 mod remount;
 mod routes;
 mod stale_bridges;
+mod stats;
 mod volumes;
 
 pub(crate) use anonymous_volumes::UsedVolumes;

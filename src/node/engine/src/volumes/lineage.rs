@@ -46,8 +46,8 @@ impl Volumes {
         .await
     }
 
-    /// Returns the lineage of a volume, if it still holds. The files of an outdated copy are examined
-    /// for at most `max_time`.
+    /// Returns the lineage of a volume, if it still holds. The files of an outdated copy are
+    /// examined for at most `max_time`.
     pub async fn lineage(
         &self,
         name: &str,

@@ -3,20 +3,21 @@
 use super::store::{CrashRecord, take_excess};
 use super::{CrashService, MAX_LINE_BYTES, MAX_LINES, MEMORY_REPORT_TIME};
 use crate::{Selection, SnapshotScope};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use peer_core::io::RequestError;
 use peer_core::view::CrashedAttempt;
 use peer_core::work::WorkKind;
 use peer_engine::Engine;
 use peer_engine::logs::{LogItem, LogRequest};
 use peer_io_util::clock;
-use peer_model::engine::ObservedContainer;
+use peer_model::engine::{ContainerState, ObservedContainer};
 use peer_model::ids::TaskId;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_model::units::format_size;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the engine may take to list the containers, or to return the lines of one.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,8 +25,23 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time between two checks for expired crashes and reports.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-fn key(crash: &CrashedAttempt) -> (TaskId, u32) {
-    (crash.task, crash.attempt)
+/// How long a container must keep running after a kill, for the kill not to be its own crash. It is
+/// also the pause between two subscriptions to the kills.
+const SURVIVAL_TIME: Duration = Duration::from_secs(2);
+
+/// The most kills that are handled together.
+const MAX_KILLS: usize = 1_000;
+
+/// A change for the recorder.
+enum Input {
+    /// All crashes that the statuses of the tasks list.
+    Listed(Result<Vec<CrashedAttempt>, RequestError>),
+    /// New kills of single processes.
+    Survived(Vec<CrashedAttempt>),
+}
+
+fn key(crash: &CrashedAttempt) -> (TaskId, u32, bool) {
+    (crash.task, crash.attempt, crash.has_survived)
 }
 
 impl CrashService {
@@ -36,17 +52,22 @@ impl CrashService {
         let mut handled = BTreeSet::from_iter(stored.iter().map(key));
         let mut has_report = false;
 
-        let mut work = self
-            .agent
-            .subscribe(WorkKind::Crashes, |query| query.local_crashes());
-        loop {
-            let deadline = (!stored.is_empty()).then(|| Instant::now() + EXPIRY_INTERVAL);
-            let mut crashes = work.next(deadline).await?;
-
-            let listed = BTreeSet::from_iter(crashes.iter().map(key));
-            let known = BTreeSet::from_iter(stored.iter().map(key));
-            crashes.retain(|it| !handled.contains(&key(it)) && !known.contains(&key(it)));
-            handled = listed;
+        let mut inputs = stream::select(self.listed_crashes(), self.survived_kills());
+        while let Some(input) = inputs.next().await {
+            let mut crashes = match input {
+                Input::Listed(listed) => {
+                    let mut crashes = listed?;
+                    let listed = BTreeSet::from_iter(crashes.iter().map(key));
+                    handled.extend(stored.iter().map(key));
+                    crashes.retain(|it| !handled.contains(&key(it)));
+                    handled = listed;
+                    crashes
+                }
+                Input::Survived(kills) => {
+                    stored.retain(|it| !kills.iter().any(|kill| key(kill) == key(it)));
+                    kills
+                }
+            };
 
             // Of many replicas that fail together, only those that will stay are read.
             take_excess(&mut crashes, clock::wall());
@@ -64,6 +85,53 @@ impl CrashService {
                 reporter.set(ConditionKind::OutOfMemory, problems);
             }
         }
+        Ok(())
+    }
+
+    fn listed_crashes(&self) -> BoxStream<'_, Input> {
+        let work = self
+            .agent
+            .subscribe(WorkKind::Crashes, |query| query.local_crashes());
+        let inputs = stream::unfold(work, |mut work| async {
+            let listed = work.next(Some(Instant::now() + EXPIRY_INTERVAL)).await;
+            Some((Input::Listed(listed), work))
+        });
+        inputs.boxed()
+    }
+
+    /// Yields the kills that a server with several processes survives. No status shows them.
+    fn survived_kills(&self) -> BoxStream<'_, Input> {
+        let subscriptions = stream::repeat(()).flat_map(move |()| {
+            let pause = stream::once(sleep(SURVIVAL_TIME)).flat_map(|()| stream::empty());
+            self.engine.memory_kills(self.owner).chain(pause)
+        });
+        let batches = subscriptions.ready_chunks(MAX_KILLS);
+        batches
+            .then(move |ids| self.describe_survivors(ids))
+            .boxed()
+    }
+
+    async fn describe_survivors(&self, killed: Vec<String>) -> Input {
+        let time = clock::wall();
+        sleep(SURVIVAL_TIME).await;
+
+        let mut survivors = self.containers().await;
+        survivors.retain(|it| {
+            killed.contains(&it.id) && matches!(it.state, ContainerState::Running { .. })
+        });
+
+        let kills = self.agent.query(move |core| {
+            let describe =
+                |it: &ObservedContainer| core.query().survived_kill(it.task, it.attempt, time);
+            Vec::from_iter(survivors.iter().filter_map(describe))
+        });
+        Input::Survived(kills.await.unwrap_or_default())
+    }
+
+    /// Returns this node's containers, or none if the engine fails.
+    async fn containers(&self) -> Vec<ObservedContainer> {
+        let listed = timeout(ENGINE_TIMEOUT, self.engine.list(self.owner)).await;
+        listed.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Stores `crashes` with the lines that the engine still has, and returns them.
@@ -72,13 +140,12 @@ impl CrashService {
             return crashes;
         }
 
-        let listed = timeout(ENGINE_TIMEOUT, self.engine.list(self.owner)).await;
-        let containers = listed.ok().and_then(Result::ok).unwrap_or_default();
+        let containers = self.containers().await;
 
         for attempt in &crashes {
             let container = containers
                 .iter()
-                .find(|it| (it.task, it.attempt) == key(attempt));
+                .find(|it| it.task == attempt.task && it.attempt == attempt.attempt);
             let lines = match container {
                 Some(container) => self.last_lines(container).await,
                 None => Vec::new(),
@@ -161,7 +228,9 @@ fn memory_problem(service: &str, limit: u64) -> NodeProblem {
 
     NodeProblem::warning(
         ConditionKind::OutOfMemory,
-        format!("a task was killed for lack of memory in the last hour ({circumstance})"),
+        format!(
+            "a process of a task was killed for lack of memory in the last hour ({circumstance})"
+        ),
         format!("read its last lines with `peer service crashes {service}`, and {remedy}"),
     )
     .about(Subject::service(service))

@@ -1,4 +1,5 @@
-//! The files of a node's crashes: one JSON file for each, named `SERVICE-TASK-ATTEMPT.json`.
+//! The files of a node's crashes: one JSON file for each, named `SERVICE-TASK-ATTEMPT.json`. The
+//! latest kill that an attempt has survived has the suffix `-survived`.
 
 use super::{MAX_PER_NODE, MAX_PER_REVISION, MAX_PER_SERVICE, RETENTION};
 use peer_core::view::CrashedAttempt;
@@ -84,7 +85,11 @@ impl CrashStore {
     }
 
     fn path(&self, crash: &CrashedAttempt) -> PathBuf {
-        let name = format!("{}-{}-{}.json", crash.service, crash.task, crash.attempt);
+        let suffix = if crash.has_survived { "-survived" } else { "" };
+        let name = format!(
+            "{}-{}-{}{suffix}.json",
+            crash.service, crash.task, crash.attempt
+        );
         self.directory.join(name)
     }
 }
@@ -138,6 +143,7 @@ mod tests {
             time: WallTime(NOW.0 - age_ms),
             error: "task: non-zero exit (1)".to_owned(),
             exit_code: Some(1),
+            has_survived: false,
         }
     }
 

@@ -4,9 +4,12 @@ use super::history::{HistoryRecorder, MAX_SERVICES};
 use super::{NodeStats, StatsRequest, StatsResponse};
 use crate::fan_out::request_all;
 use crate::{Selection, SnapshotScope};
+use futures_util::future::join_all;
 use peer_api_types::{ServiceStats, StackStats};
 use peer_core::io::RequestError;
 use peer_core::view::RunningContainer;
+use peer_engine::AnyEngine;
+use peer_engine::usage::ContainerUsage;
 use peer_model::ids::PublicId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,29 +86,66 @@ impl NodeStats {
             .query(move |core| core.query().running_containers(node));
         let containers = containers.await.map_err(io::Error::other)?;
 
-        let recorder = self.recorder.clone();
-        Ok(tokio::task::spawn_blocking(move || measure(&recorder, &containers)).await?)
+        measure(&self.recorder, &containers).await
     }
 }
 
-/// Reads the containers, and sums their usage by service. It blocks.
-fn measure(recorder: &HistoryRecorder, containers: &[RunningContainer]) -> Vec<ServiceUsage> {
-    let read = |it: &RunningContainer| recorder.engine.container_usage(&it.id, it.pid);
+/// The counters of a container at one instant.
+struct Reading {
+    at: Instant,
+    usage: ContainerUsage,
+}
 
-    let mut baselines = Vec::new();
+/// Reads each container from the kernel, or from the engine if this process cannot see it.
+async fn read(engine: &AnyEngine, containers: &[&RunningContainer]) -> io::Result<Vec<Reading>> {
+    let processes = Vec::from_iter(containers.iter().map(|it| (it.id.clone(), it.pid)));
+    let reader = engine.clone();
+    let reading = tokio::task::spawn_blocking(move || {
+        Vec::from_iter(processes.iter().map(|(id, pid)| Reading {
+            usage: reader.container_usage(id, *pid),
+            at: Instant::now(),
+        }))
+    });
+
+    let readings = reading.await?.into_iter().zip(containers);
+    let completed = readings.map(async |(reading, container)| match reading.usage.memory {
+        Some(_) => reading,
+        None => Reading {
+            usage: engine.request_usage(&container.id).await,
+            at: Instant::now(),
+        },
+    });
+    Ok(join_all(Vec::from_iter(completed)).await)
+}
+
+/// Reads the containers, and sums their usage by service.
+async fn measure(
+    recorder: &HistoryRecorder,
+    containers: &[RunningContainer],
+) -> io::Result<Vec<ServiceUsage>> {
+    let mut baselines = BTreeMap::new();
+    let mut unsampled = Vec::new();
     for container in containers {
-        let fresh = || Some((Instant::now(), read(container).cpu_time?));
-        baselines.push(recorder.baseline(&container.id).or_else(fresh));
-    }
-    if let Some(newest) = baselines.iter().flatten().map(|(at, _)| *at).max() {
-        std::thread::sleep(MIN_CPU_WINDOW.saturating_sub(newest.elapsed()));
+        match recorder.baseline(&container.id) {
+            Some(baseline) => drop(baselines.insert(&container.id, baseline)),
+            None => unsampled.push(container),
+        }
     }
 
+    let first_readings = read(&recorder.engine, &unsampled).await?;
+    for (container, Reading { at, usage }) in unsampled.iter().zip(first_readings) {
+        baselines.extend(usage.cpu_time.map(|time| (&container.id, (at, time))));
+    }
+    if let Some(newest) = baselines.values().map(|(at, _)| *at).max() {
+        tokio::time::sleep_until(newest + MIN_CPU_WINDOW).await;
+    }
+
+    let readings = read(&recorder.engine, &Vec::from_iter(containers)).await?;
     let mut totals = BTreeMap::<PublicId, ServiceStats>::new();
-    for (container, baseline) in containers.iter().zip(baselines) {
-        let usage = read(container);
-        let millicores = baseline.zip(usage.cpu_time).map(|((at, then), now)| {
-            (now.saturating_sub(then).div_duration_f64(at.elapsed()) * 1_000.0).round() as u64
+    for (container, Reading { at, usage }) in containers.iter().zip(readings) {
+        let times = baselines.get(&container.id).zip(usage.cpu_time);
+        let millicores = times.map(|((start, then), now)| {
+            (now.saturating_sub(*then).div_duration_f64(at - *start) * 1_000.0).round() as u64
         });
 
         let total = totals.entry(container.service).or_default();
@@ -114,7 +154,9 @@ fn measure(recorder: &HistoryRecorder, containers: &[RunningContainer]) -> Vec<S
     }
 
     let usages = totals.into_iter().take(MAX_SERVICES);
-    Vec::from_iter(usages.map(|(service, stats)| ServiceUsage { service, stats }))
+    Ok(Vec::from_iter(
+        usages.map(|(service, stats)| ServiceUsage { service, stats }),
+    ))
 }
 
 fn task_stats(

@@ -24,6 +24,11 @@ pub enum VolumeError {
     )]
     NotBound(String),
     #[error(
+        "the old copy of volume {volume} on {host} has changed during the move, so it was kept; to \
+         overwrite it: peer volume move --replace {volume} {host}"
+    )]
+    ChangedDuringMove { volume: String, host: String },
+    #[error(
         "volume {volume} does not exist on {host}; to let its task start with an empty volume: \
          peer volume release --force {volume}"
     )]
@@ -386,6 +391,7 @@ impl From<VolumeError> for OperationError {
             | Busy(_)
             | HoldLost(_)
             | AddedDuringMove(_)
+            | ChangedDuringMove { .. }
             | DestinationUnavailable { .. }
             | Unsuitable { .. }
             | NoDestination(_) => Self::Conflict(message),

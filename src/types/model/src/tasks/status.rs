@@ -256,6 +256,9 @@ pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the
 /// The end of the error of an attempt that the kernel has killed for lack of memory.
 pub const ERROR_OUT_OF_MEMORY: &str = "killed: out of memory";
 
+/// The same for another process than the main one. It ends with [`ERROR_OUT_OF_MEMORY`].
+pub const ERROR_PROCESS_OUT_OF_MEMORY: &str = "one of its processes was killed: out of memory";
+
 /// Returns true unless `error` shows that an attempt ended for a reason outside its container.
 ///
 /// This is also true for an empty `error`, so the caller must check the attempt's phase.

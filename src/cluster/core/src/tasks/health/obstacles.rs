@@ -103,7 +103,8 @@ impl LiveTask<'_> {
     pub(super) fn failure_fix(&self, phase: TaskPhase) -> String {
         let name = self.service_name;
         match phase {
-            TaskPhase::Starting | TaskPhase::Complete | TaskPhase::Failed => {
+            TaskPhase::Failed => format!("read its last lines with `peer service crashes {name}`"),
+            TaskPhase::Starting | TaskPhase::Complete => {
                 format!("read its output with `peer service logs {name}`")
             }
             _ => format!("see the details with `peer service ps --no-trunc {name}`"),

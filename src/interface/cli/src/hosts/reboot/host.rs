@@ -81,7 +81,8 @@ pub async fn reboot(
 
     console.note(&format!("{}: rebooting", shell.name));
     let old_boot = shell.step("boot_id", &[]).await?;
-    shell.step("start_reboot", &[&secret]).await?;
+    let starting = shell.step("start_reboot", &[&secret]).await;
+    starting.map_err(|error| error.hint("if --exec reboots the machine, remove that from it"))?;
     shell.end_input();
 
     let deadline = Instant::now() + BOOT_TIMEOUT;

@@ -1,8 +1,8 @@
 //! `peer cluster reboot`: patches and reboots the nodes one at a time over SSH.
 //!
 //! It checks every host and the cluster's `health`, and prints the `outages`. It then drains each
-//! node, fails over its standby volumes, and has its `host` run the command and reboot. A `marker` in
-//! the node's labels records the progress, so that any client can continue after a failure.
+//! node, fails over its standby volumes, and has its `host` run the command and reboot. A `marker`
+//! in the node's labels records the progress, so that any client can continue after a failure.
 
 mod health;
 mod host;
@@ -35,16 +35,17 @@ Examples:
 /// Reboot the nodes over SSH, one at a time, and run a command on each first
 ///
 /// The command lists the services that will be down, and asks for a confirmation. It drains each
-/// node, fails over its volumes that have a standby, runs --exec, reboots, and waits until the cluster
-/// is healthy. At the end it rebalances the services. It stops at the first failure. Within a day, the
-/// same command continues with the nodes that are left.
+/// node, fails over its volumes that have a standby, runs --exec, reboots, and waits until the
+/// cluster is healthy. At the end it rebalances the services. It stops at the first failure. Within
+/// a day, the same command continues with the nodes that are left.
 ///
-/// It reaches the nodes as `peer cluster upgrade` does. If you run it on a node, that one is last, and
-/// finishes the work by itself after its boot.
+/// It reaches the nodes as `peer cluster upgrade` does. If you run it on a node, that one is last,
+/// and finishes the work by itself after its boot.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct RebootArgs {
-    /// Shell command to run as root on each drained node before its reboot; it has no input
+    /// Shell command to run as root on each drained node before its reboot; it has no input, must
+    /// not reboot, and may run again after an interruption
     #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
     exec: Option<String>,
     /// User for all SSH connections (default: the user in the label peer.ssh, or in -H ssh://)
@@ -96,7 +97,8 @@ pub async fn run(
     close_all(shells, console).await;
 
     if result.as_ref().is_err_and(CliError::is_interrupt) {
-        console.note("The reboot was interrupted, and a node may be drained. Run the same command to continue.");
+        console.note("The reboot was interrupted. `peer status` names a node that stays drained. Run the same \
+             command to continue.");
     }
     result
 }
@@ -207,8 +209,8 @@ async fn reboot_all(
     rebalance_all(client, console).await
 }
 
-/// Returns the index of the next node. One that an earlier run has left drained is first, so that no
-/// two are drained together. This machine is last, and the leader before it.
+/// Returns the index of the next node. One that an earlier run has left drained is first, so that
+/// no two are drained together. This machine is last, and the leader before it.
 fn next_node(pending: &mut [PendingNode], nodes: &[Node]) -> usize {
     pending.sort_by_key(|node| node.is_local);
     let remote = pending.iter().filter(|node| !node.is_local);

@@ -55,6 +55,11 @@ fn outage(tasks: &DrainedTasks) -> Option<String> {
     if tasks.are_all_replicas {
         return Some(time.to_owned());
     }
+
+    // The drains of the other nodes can bring all further replicas here.
+    if tasks.effect == DrainEffect::Stays {
+        return Some(format!("up to all of its replicas, {time}"));
+    }
     Some(format!("{} of its replicas, {time}", tasks.tasks))
 }
 

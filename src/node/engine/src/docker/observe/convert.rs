@@ -13,10 +13,14 @@ use bollard::models::{
 use peer_model::engine::{BoundPort, ContainerOwner, ContainerState, Health, ObservedContainer};
 use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::spec::{HOST_NETWORK, Protocol};
+use peer_model::tasks::{ERROR_OUT_OF_MEMORY, ERROR_PROCESS_OUT_OF_MEMORY};
 use peer_model::time::WallTime;
 use peer_model::volumes::names::directory_volume;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
+
+/// The exit code after SIGKILL.
+const EXIT_CODE_KILLED: i64 = 137;
 
 /// The number of failed checks after which a container is unhealthy, unless it sets another.
 const DEFAULT_HEALTH_RETRIES: i64 = 3;
@@ -227,9 +231,11 @@ pub(super) fn state(docker: &DockerState) -> ContainerState {
         Some(Status::CREATED) => ContainerState::Created,
         _ => {
             let error = docker.error.as_deref().unwrap_or_default();
-            let error = match (error, docker.oom_killed) {
-                ("", Some(true)) => peer_model::tasks::ERROR_OUT_OF_MEMORY,
-                (error, _) => error,
+            // The flag also stays set if the kernel has killed another process than the main one.
+            let error = match (error, docker.oom_killed, docker.exit_code) {
+                ("", Some(true), Some(EXIT_CODE_KILLED)) => ERROR_OUT_OF_MEMORY,
+                ("", Some(true), _) => ERROR_PROCESS_OUT_OF_MEMORY,
+                (error, ..) => error,
             };
             let at = docker
                 .finished_at

@@ -190,7 +190,7 @@ impl<'t> Copier<'t> {
                 find_source(self.coordinator, source, &copy.name).await?;
             }
         }
-        Ok(())
+        self.transfer.check_still_outdated(self.coordinator).await
     }
 
     fn route_from<'a>(&self, source: &'a Endpoint) -> DataRoute<'a> {

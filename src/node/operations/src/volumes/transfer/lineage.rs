@@ -4,9 +4,9 @@
 
 use super::queries::query;
 use super::{Source, Transfer};
-use crate::volumes::Coordinator;
 use crate::volumes::coordinator::exchange;
 use crate::volumes::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request};
+use crate::volumes::{Coordinator, VolumeError};
 use peer_engine::volumes::Lineage;
 use peer_model::time::WallTime;
 use peer_model::volumes::VolumeBinding;
@@ -50,6 +50,27 @@ async fn lineage_on(coordinator: &Coordinator, node: &Endpoint, name: &str) -> O
 }
 
 impl Transfer {
+    /// Fails if a copy that the move would replace by itself has changed since the plan.
+    pub(super) async fn check_still_outdated(
+        &self,
+        coordinator: &Coordinator,
+    ) -> Result<(), VolumeError> {
+        for copy in &self.copies {
+            if self.replace || !copy.replaces_outdated_copy() {
+                continue;
+            }
+
+            let lineage = lineage_on(coordinator, &self.destination, &copy.name).await;
+            if !lineage.is_some_and(|lineage| lineage.is_outdated) {
+                return Err(VolumeError::ChangedDuringMove {
+                    volume: copy.name.clone(),
+                    host: self.destination.host.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Reports to both sides of each copy that the move has succeeded.
     pub(super) async fn record_lineages(&self, coordinator: &Coordinator) {
         for copy in &self.copies {

@@ -17,12 +17,13 @@ const FOLLOW_MARGIN_PX = 24;
 const BACKLOG_MS = 5000;
 // The start of its id distinguishes a task from the others of its slot.
 const ID_CHARS = 6;
+const COLOUR_CODES = /\x1b\[[\d;]*m/g;
 // A search starts when its text has not changed for this long.
 const SEARCH_DELAY_MS = 300;
 
 function openLog(path, search, signal, delayMs) {
   // `paused` holds the lines that are shown during a pause, while `lines` keeps growing.
-  const log = { search, lines: [], count: 0, paused: null, isOpen: false, error: "", isAtEnd: true };
+  const log = { search, lines: [], gaps: new Set(), count: 0, paused: null, isOpen: false, error: "", isAtEnd: true };
   const add = ({ task, at, stderr, text }) => {
     const name = model.task.has(task) ? taskName(model.task.get(task)) : "task";
     const source = `${name}.${task.slice(0, ID_CHARS)}`;
@@ -31,22 +32,17 @@ function openLog(path, search, signal, delayMs) {
       { key: ++log.count, "data-stderr": stderr },
       h("time", formatTime(at)),
       h("a", { href: href("task", task), tabindex: -1 }, source),
-      h("span", stderr && h("i", "stderr "), text),
+      h("span", stderr && h("i", "stderr "), text.replace(COLOUR_CODES, "")),
     );
     log.lines.push({ at, description });
   };
-  const errorLine = ({ task, reason }) => ({
-    task,
-    at: Date.now(),
-    stderr: true,
-    text: `(logs are incomplete: ${reason})`,
-  });
   const handlers = {
     signal,
     // Each connection starts with the latest lines again.
-    onOpen: () => Object.assign(log, { lines: [], isOpen: true, error: "", openedAt: Date.now() }),
+    onOpen: () => Object.assign(log, { lines: [], gaps: new Set(), isOpen: true, error: "", openedAt: Date.now() }),
     onEvent(name, items) {
-      (name === "errors" ? items.map(errorLine) : items).forEach(add);
+      if (name === "errors") return items.forEach(({ reason }) => log.gaps.add(reason));
+      items.forEach(add);
       if (Date.now() - log.openedAt < BACKLOG_MS) log.lines.sort((a, b) => a.at - b.at);
       log.lines.splice(0, log.lines.length - MAX_LINES);
     },
@@ -71,6 +67,7 @@ function currentLog(path, field) {
 
 function logStatus(log) {
   if (log.paused) return status("warn", `Paused, ${plural(log.count - log.paused.count, "new line")}`, "pause");
+  if (log.isOpen && log.gaps.size) return status("warn", `Lines are missing from ${[...log.gaps].join("; ")}`);
   if (log.isOpen) return status("good", "Following", "promote");
   return log.error ? status("bad", `Reconnecting: ${log.error}`) : status("quiet", "Connecting", "spinner");
 }
@@ -91,12 +88,12 @@ export function logsCard(path, name) {
     if (log.isAtEnd) element.scrollTop = element.scrollHeight;
   };
   const count = `Last ${plural(lines.length, log.search ? "matching line" : "line")}`;
-  const noLines = log.search ? "No line of the logs has matched so far." : "No log lines yet.";
+  const noLines = log.search ? "Searching old and new lines. None has matched yet." : "No log lines yet.";
   return card(
     { part: "logs" },
     h(
       "div.toolbar",
-      filterField("Search all lines", field),
+      filterField("Search all lines for a text", field),
       h(
         "button",
         { type: "button", "data-icon": log.paused ? "promote" : "pause", onclick: togglePause },

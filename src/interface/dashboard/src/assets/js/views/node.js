@@ -101,7 +101,12 @@ async function drainQuestion(node) {
     plan.filter(({ Effect }) => Effect === effect).map(({ Service, Reason }) => `${Service} ${verb}: ${Reason}`),
   );
   const moving = sum(plan, ({ Effect, Tasks }) => Effect === "moves" && Tasks);
-  return [`Drain ${node.name}?`, "", ...lines, `Tasks that move to other nodes: ${moving}`].join("\n");
+  lines.push(`Tasks that move to other nodes: ${moving}`);
+  if (plan.some(({ Volumes }) => Volumes.length)) {
+    const command = `peer node update --availability drain --move-volumes --wait ${shellQuote(node.name)}`;
+    lines.push("", `A service that stays cannot be updated. To move its volumes too, run: ${command}`);
+  }
+  return [`Drain ${node.name}?`, "", ...lines].join("\n");
 }
 
 const formatSeconds = (ms) => `${(ms / 1000).toFixed(1)} s`;

@@ -134,7 +134,7 @@ function overviewTab(name, { stack, releases }, { services, networks, volumes })
   const details = stack && detailsOf(stack);
   const ports = sum(services, (service) => service.ports.length);
   return [
-    conditionBanners(conditionsOf("stack", name)),
+    conditionBanners([...conditionsOf("stack", name), ...services.flatMap(({ name }) => conditionsOf("service", name))]),
     figures([
       tasksFigure(services),
       { label: "Services", value: formatCount(services.length), detail: plural(ports, "published port") },
