@@ -188,7 +188,18 @@ async fn drain_with_wait_checks_first_and_returns_when_tasks_have_moved() {
         .expect_error("cannot finish\n  pinned: ");
     assert!(!cli.run(0, "node ls").await.contains("Drain"));
 
+    // A job that may start again is stopped by a drain, and needs another node too.
     cli.run(0, "service rm pinned").await;
+    let job = "service create -d --name job --mode replicated-job \
+               --constraint node.hostname==node2 demo/greeter:1";
+    cli.run(0, job).await;
+    cli.wait_for_output(0, "service ps job", |text| text.contains("Running "))
+        .await;
+    cli.try_run(0, drain)
+        .await
+        .expect_error("cannot finish\n  job: ");
+
+    cli.run(0, "service rm job").await;
     cli.run(0, drain).await;
     let list = "service ps -f desired-state=running --format {{.Node}}/{{.CurrentState}} web";
     let tasks = cli.command(0, list).run().await.expect_success();

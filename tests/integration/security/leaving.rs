@@ -150,7 +150,7 @@ async fn leave_fails_when_another_operator_ends_the_drain() {
     node2.wait_for_ready_nodes(2).await;
 
     // The drain waits for this job, which never ends.
-    let create = "service create -d --name job --mode replicated-job \
+    let create = "service create -d --name job --mode replicated-job --restart-condition none \
                   --constraint node.hostname==node2 demo/greeter:1";
     node2.run(create).await;
     wait_for_output(

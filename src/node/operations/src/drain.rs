@@ -125,13 +125,19 @@ impl<'a> Planner<'a> {
         if view.task.must_stop() {
             return (DrainEffect::Moves, String::new());
         }
-        if spec.mode.is_job() {
+
+        // Another job starts again elsewhere, like a replica.
+        let now = peer_io_util::clock::wall();
+        let is_last_attempt =
+            view.task
+                .is_on_last_attempt(view.status.as_ref(), &spec.task.restart, now);
+        if spec.mode.is_job() && (view.task.run.is_some() || is_last_attempt) {
             return (
                 DrainEffect::Finishes,
                 "it is a job that still runs".to_owned(),
             );
         }
-        if spec.mode == Mode::Global {
+        if matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
             return (DrainEffect::Stops, "it is global".to_owned());
         }
 

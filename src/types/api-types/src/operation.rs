@@ -129,7 +129,7 @@ string_enum! {
         Restarts = "restarts",
         /// It stops without a replacement, because its service is global or never restarts.
         Stops = "stops",
-        /// It belongs to a job, for whose end the drain waits.
+        /// It belongs to a job that must not start again, for whose end the drain waits.
         Finishes = "finishes",
         /// It stays until its volumes have moved or failed over. All of them have a standby.
         HasStandby = "has_standby",
