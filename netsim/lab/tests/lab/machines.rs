@@ -131,6 +131,10 @@ impl Fixture {
         self.machines.ssh_path()
     }
 
+    pub fn is_off(&self, node: usize) -> bool {
+        self.machines.command(node, "true").is_err()
+    }
+
     /// Cuts a machine's power and boots it again.
     pub fn reboot(&self, node: usize) {
         self.machines.reboot(node).unwrap();

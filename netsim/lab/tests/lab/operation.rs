@@ -24,7 +24,7 @@ fn out_of_memory_kill_is_a_condition_and_outlasts_updates() {
         "sh -c 'echo loading; test -n \"$FIXED\" && exec sleep 9999; exec tail /dev/zero'";
     let options = "-d --limit-memory 16M --constraint node.hostname==node2";
     cluster.run(1, &format!("{CREATE} shop_hog {options} {image} {program}"));
-    wait_for_text(&cluster, "peer status", "out-of-memory");
+    wait_for_text(&cluster, "peer status", "lack of memory");
 
     for round in 1..=6 {
         let update =
@@ -37,7 +37,7 @@ fn out_of_memory_kill_is_a_condition_and_outlasts_updates() {
     }
 
     wait_for_text(&cluster, "peer stack stats shop", "B / 32MiB");
-    assert!(!cluster.run(1, "peer status").contains("out-of-memory"));
+    assert!(!cluster.run(1, "peer status").contains("lack of memory"));
     cluster.tear_down();
 }
 
@@ -53,7 +53,7 @@ fn kill_of_one_process_is_a_crash_and_a_condition() {
         ),
     );
 
-    wait_for_text(&cluster, "peer status", "out-of-memory");
+    wait_for_text(&cluster, "peer status", "lack of memory");
     let crashes = cluster.run(1, "peer service crashes shop_pool");
     assert!(
         crashes.contains("one of its processes was killed"),

@@ -119,11 +119,13 @@ fn cluster_reboot_stops_at_failure_and_continues_with_locked_nodes() {
     let reboot = format!("cluster reboot --yes --exec '{patch}'");
     machines.run(3, "touch broken");
     let expected = ["node3 | 1000\n", "node3: the command has failed"];
-    assert_fails(&machines, &format!("{PEER} {reboot}"), &expected);
-    assert!(peer("status").contains("reboot-unfinished"));
+    with_boots(&machines, || {
+        assert_fails(&machines, &format!("{PEER} {reboot}"), &expected)
+    });
+    assert!(peer("status").contains("node3: `peer cluster reboot` has drained it"));
 
     machines.run(3, "rm broken");
-    let output = peer(&format!("{reboot} 2>&1"));
+    let output = with_boots(&machines, || peer(&format!("{reboot} 2>&1")));
     assert_eq!(output.matches("node3 | ").count(), 1_000, "{output}");
     assert!(output.contains("node2 was already rebooted"), "{output}");
 
@@ -136,6 +138,22 @@ fn cluster_reboot_stops_at_failure_and_continues_with_locked_nodes() {
     }
     assert!(!peer("node ls").contains("Drain"));
     machines.tear_down();
+}
+
+/// Runs `work`, and boots each node that shuts down meanwhile. A lab's machine would stay off.
+fn with_boots<T: Send>(machines: &Fixture, work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            for node in 1..=3 {
+                if machines.is_off(node) {
+                    machines.reboot(node);
+                }
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        work.join().unwrap()
+    })
 }
 
 /// Runs a command on the workstation that must fail with all of `expected` in its error output.

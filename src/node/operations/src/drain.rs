@@ -131,7 +131,7 @@ impl<'a> Planner<'a> {
         let is_last_attempt =
             view.task
                 .is_on_last_attempt(view.status.as_ref(), &spec.task.restart, now);
-        if spec.mode.is_job() && (view.task.run.is_some() || is_last_attempt) {
+        if spec.mode.is_job() && is_last_attempt {
             return (
                 DrainEffect::Finishes,
                 "it is a job that still runs".to_owned(),
