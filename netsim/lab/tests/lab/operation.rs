@@ -37,7 +37,11 @@ fn out_of_memory_kill_is_a_condition_and_outlasts_updates() {
     }
 
     wait_for_text(&cluster, "peer stack stats shop", "B / 32MiB");
-    assert!(!cluster.run(1, "peer status").contains("lack of memory"));
+    assert!(
+        !cluster
+            .run(1, "peer status 2>&1")
+            .contains("lack of memory")
+    );
     cluster.tear_down();
 }
 

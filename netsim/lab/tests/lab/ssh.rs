@@ -122,7 +122,7 @@ fn cluster_reboot_stops_at_failure_and_continues_with_locked_nodes() {
     with_boots(&machines, || {
         assert_fails(&machines, &format!("{PEER} {reboot}"), &expected)
     });
-    assert!(peer("status").contains("node3: `peer cluster reboot` has drained it"));
+    assert!(peer("status 2>&1").contains("node3: `peer cluster reboot` has drained it"));
 
     machines.run(3, "rm broken");
     let output = with_boots(&machines, || peer(&format!("{reboot} 2>&1")));
