@@ -1,4 +1,4 @@
-//! What an operator reads while a stack runs: crashes, resource usage, and the plan of a drain.
+//! Responses for daily operation: crashes, resource usage, and the plan of a drain.
 
 use crate::serde_support::string_enum;
 use serde::{Deserialize, Serialize};

@@ -28,7 +28,7 @@ impl ServiceView {
             };
         }
 
-        // A task that is not restarted has failed for good, like that of a job.
+        // A task that is not restarted has failed permanently, like that of a job.
         if self.running == 0 && self.progress.tasks.state == VerdictState::Failed {
             return ServiceState::Failed;
         }

@@ -63,7 +63,7 @@ fn outage(tasks: &DrainedTasks) -> Option<String> {
     Some(format!("{} of its replicas, {time}", tasks.tasks))
 }
 
-/// Fails if the reboot of the node `name` would end a task for good.
+/// Fails if the reboot of the node `name` would end a task permanently.
 pub fn check_all_restart(name: &str, plan: &[DrainedTasks]) -> Result<(), CliError> {
     let Some(DrainedTasks { service, .. }) = plan.iter().find(|tasks| tasks.never_restart) else {
         return Ok(());
