@@ -155,6 +155,9 @@ impl Address {
                     .hint(CONNECT_HINT)
             })?;
 
+        // Otherwise a request waits for the delayed acknowledgement of the handshake.
+        let _ = stream.set_nodelay(true);
+
         TlsConnector::from(tls.clone())
             .connect(self.name.clone(), stream)
             .await

@@ -17,7 +17,11 @@ pub async fn accept(
 ) -> Option<(TcpStream, SocketAddr)> {
     loop {
         match stop.run_until_cancelled(listener.accept()).await? {
-            Ok(accepted) => return Some(accepted),
+            Ok((stream, address)) => {
+                // Otherwise a response waits for the delayed acknowledgement of the TLS handshake.
+                let _ = stream.set_nodelay(true);
+                return Some((stream, address));
+            }
             Err(error) => {
                 tracing::warn!(%error, "{server_name} failed to accept a connection");
                 tokio::time::sleep(RETRY_DELAY).await;

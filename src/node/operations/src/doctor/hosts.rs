@@ -38,6 +38,8 @@ use wording::findings;
 const MAX_CONCURRENT: usize = 32;
 /// Time limit for all lookups, for all connections and for all challenges.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the lookups of a list of routes, which each deploy waits for.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of addresses that are checked for one host.
 const MAX_ADDRESSES: usize = 16;
 /// The port to which a CA sends its challenges.
@@ -82,7 +84,7 @@ impl Edge {
 
 /// Checks that the hosts resolve, and that their addresses lead to the edge.
 pub(super) async fn check(edge: Edge) -> Vec<Finding> {
-    let lookups = resolve_all(edge.hosts.clone()).await;
+    let lookups = resolve_all(edge.hosts.clone(), STEP_TIMEOUT).await;
     let (loops, mut problems) = tokio::join!(
         find_redirect_loops(&edge, &lookups),
         find_problems(&edge, lookups.clone())
@@ -134,12 +136,12 @@ enum Problem {
 type Lookups = BTreeMap<HostName, Result<BTreeSet<IpAddr>, Problem>>;
 
 /// Resolves the hosts. Returns a clause such as "does not resolve" for each host that does not
-/// point only to `node_addresses`. Wildcards are not checked. It takes at most 10 s.
+/// point only to `node_addresses`. Wildcards are not checked. It takes at most 2 s.
 pub async fn check_dns(
     hosts: Vec<HostName>,
     node_addresses: BTreeSet<IpAddr>,
 ) -> BTreeMap<HostName, String> {
-    let lookups = resolve_all(hosts.into_iter().collect()).await;
+    let lookups = resolve_all(hosts.into_iter().collect(), LIST_TIMEOUT).await;
 
     let mut clauses = BTreeMap::new();
     for (host, lookup) in lookups {
@@ -186,7 +188,7 @@ async fn find_redirect_loops(edge: &Edge, lookups: &Lookups) -> Problems {
 }
 
 /// Resolves the hosts except for wildcards, which need no DNS record of their own.
-async fn resolve_all(mut hosts: BTreeSet<HostName>) -> Lookups {
+async fn resolve_all(mut hosts: BTreeSet<HostName>, timeout: Duration) -> Lookups {
     hosts.retain(|host| !host.is_wildcard());
 
     let mut lookups = Lookups::new();
@@ -199,7 +201,7 @@ async fn resolve_all(mut hosts: BTreeSet<HostName>) -> Lookups {
         });
     }
 
-    lookups.extend(run_bounded(jobs).await);
+    lookups.extend(run_within(timeout, jobs).await);
     lookups
 }
 
@@ -220,9 +222,13 @@ async fn resolve(name: String) -> Result<BTreeSet<IpAddr>, Problem> {
 
 /// Runs a few jobs at a time, and returns the results of those that end within the time limit.
 pub(super) async fn run_bounded<F: Future>(jobs: Vec<F>) -> Vec<F::Output> {
+    run_within(STEP_TIMEOUT, jobs).await
+}
+
+async fn run_within<F: Future>(timeout: Duration, jobs: Vec<F>) -> Vec<F::Output> {
     futures_util::stream::iter(jobs)
         .buffer_unordered(MAX_CONCURRENT)
-        .take_until(tokio::time::sleep(STEP_TIMEOUT))
+        .take_until(tokio::time::sleep(timeout))
         .collect()
         .await
 }
