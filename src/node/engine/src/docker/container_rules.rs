@@ -162,7 +162,11 @@ impl DockerEngine {
         };
 
         let mut installed = self.inner.container_rules.lock().await;
-        let networks = self.list_networks().await?;
+        let networks = if selection::has_named_network(inspect) {
+            self.list_networks().await?
+        } else {
+            Vec::new()
+        };
         let rules = Rules::new(owner, inspect, &networks).unwrap_or_default();
         let path = engine_path(key);
         if installed.get(&path) == Some(&rules) {

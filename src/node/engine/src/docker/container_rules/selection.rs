@@ -44,6 +44,13 @@ impl Rules {
     }
 }
 
+/// Returns true if the container's rules depend on the settings of one of its networks.
+pub(super) fn has_named_network(inspect: &ContainerInspectResponse) -> bool {
+    let settings = inspect.network_settings.as_ref();
+    let networks = settings.and_then(|settings| settings.networks.as_ref());
+    networks.is_some_and(|networks| networks.keys().any(|name| name != DEFAULT_NETWORK))
+}
+
 fn is_task(inspect: &ContainerInspectResponse) -> bool {
     let config = inspect.config.as_ref();
     let labels = config.and_then(|config| config.labels.as_ref());
