@@ -36,7 +36,8 @@ fn out_of_memory_kill_is_a_condition_and_outlasts_updates() {
         assert!(crashes.contains(expected), "{crashes}");
     }
 
-    wait_for_text(&cluster, "peer stack stats shop", "B / 32MiB");
+    let stats = cluster.run(1, "peer stack stats shop");
+    assert!(stats.contains("B / 32MiB"), "{stats}");
     assert!(
         !cluster
             .run(1, "peer status 2>&1")

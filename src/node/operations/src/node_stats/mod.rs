@@ -1,7 +1,7 @@
 //! Node stats: a node's CPU and memory usage, its history, and the reachability of its peers.
 //!
-//! Dashboards and `peer stack stats` request these stats on demand over a QUIC stream (see `remote`). They are not
-//! replicated, because they change constantly.
+//! Dashboards and `peer stack stats` request these stats on demand over a QUIC stream (see
+//! `remote`). They are not replicated, because they change constantly.
 //!
 //! Invariants: a response has a bounded size, an unreachable node affects only its own stats, and
 //! an unavailable value is absent rather than zero.
@@ -34,6 +34,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Timeout for a request to another node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the usage of services. A node may need two readings of its engine, of 2 s each.
+const SERVICES_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// Maximum number of concurrent requests from other nodes.
 const MAX_REMOTE_REQUESTS: usize = 128;
 /// Maximum number of peers in one response.
@@ -184,15 +186,13 @@ impl NodeStats {
             return self.local_stats(request).await;
         }
 
-        let response = timeout(
-            RESPONSE_TIMEOUT,
-            remote::fetch(&self.net, node, addr, request),
-        );
-        response.await.map_err(|_| {
-            io::Error::other(format!(
-                "no response within {} s",
-                RESPONSE_TIMEOUT.as_secs()
-            ))
+        let limit = match request {
+            StatsRequest::Services => SERVICES_TIMEOUT,
+            _ => RESPONSE_TIMEOUT,
+        };
+        let response = timeout(limit, remote::fetch(&self.net, node, addr, request)).await;
+        response.map_err(|_| {
+            io::Error::other(format!("no response within {} s", limit.as_secs_f32()))
         })?
     }
 
