@@ -3,6 +3,7 @@
 //! Results go to stdout and everything else goes to stderr. Tests replace both with buffers.
 //!
 //! All output is [escaped](escape), except for that of the methods whose name ends in `raw`.
+//! A container's log is escaped only on a terminal.
 
 use super::error::{CliError, colours_enabled};
 use crate::escape;
@@ -18,6 +19,8 @@ pub struct Console {
     pub is_terminal: bool,
     /// True while stdout is reserved for a formatted result. Other output then goes to stderr.
     pub is_stdout_reserved: bool,
+    is_out_tty: bool,
+    is_err_tty: bool,
     colours: bool,
     /// Messages already printed by [`Console::warn_once`] or [`Console::note_once`].
     printed_once: BTreeSet<String>,
@@ -41,6 +44,8 @@ impl Console {
         let colours = err.is_terminal() && colours_enabled();
 
         Self {
+            is_out_tty: out.is_terminal(),
+            is_err_tty: err.is_terminal(),
             out: Box::new(out),
             err: Box::new(err),
             is_terminal,
@@ -64,6 +69,8 @@ impl Console {
             err: Box::new(err),
             is_terminal,
             is_stdout_reserved: false,
+            is_out_tty: is_terminal,
+            is_err_tty: is_terminal,
             colours: false,
             printed_once: BTreeSet::new(),
             now: None,
@@ -92,7 +99,29 @@ impl Console {
         self.print_raw(&escape::lines(text))
     }
 
-    /// Like [`Console::print`], for a container's output or the CLI's own terminal sequences.
+    /// Writes a container's log to stdout. A file or a pipe gets it unchanged.
+    pub fn print_log(&mut self, text: &str) -> Result<(), CliError> {
+        if self.is_stdout_reserved {
+            self.print_log_to_err(text);
+            return Ok(());
+        }
+
+        if self.is_out_tty {
+            return self.print_raw(&escape::log(text));
+        }
+        self.print_raw(text)
+    }
+
+    /// Like [`Console::print_log`], for stderr.
+    pub fn print_log_to_err(&mut self, text: &str) {
+        if self.is_err_tty {
+            self.print_to_err_raw(&escape::log(text));
+        } else {
+            self.print_to_err_raw(text);
+        }
+    }
+
+    /// Like [`Console::print`], for the CLI's own terminal sequences.
     pub fn print_raw(&mut self, text: &str) -> Result<(), CliError> {
         if self.is_stdout_reserved {
             self.print_to_err_raw(text);
@@ -118,7 +147,7 @@ impl Console {
         let _ = writeln!(self.err, "{}", escape::message(text));
     }
 
-    /// Writes text to stderr unchanged, for example the stderr output of a container.
+    /// Writes text to stderr unchanged.
     pub fn print_to_err_raw(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
     }

@@ -25,6 +25,31 @@ pub fn lines(text: &str) -> String {
     escape_except(text, &['\n', '\t'])
 }
 
+/// Escapes a container's output for a terminal. It keeps its lines and its colours, but cannot move
+/// the cursor, set the title or write to the clipboard.
+pub fn log(text: &str) -> String {
+    let text = text.replace("\r\n", "\n");
+    let mut parts = text.split('\x1b');
+
+    let mut out = lines(parts.next().unwrap_or_default());
+    for part in parts {
+        out.push_str(if selects_colour(part) {
+            "\x1b"
+        } else {
+            "\\u001b"
+        });
+        out.push_str(&lines(part));
+    }
+    out
+}
+
+/// Returns true if the text after an escape character starts with an SGR sequence of ECMA-48.
+fn selects_colour(text: &str) -> bool {
+    let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
+    text.strip_prefix('[')
+        .is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))
+}
+
 /// Escapes an error, a warning or a note. Its further lines are indented, so that none looks like
 /// another message.
 pub fn message(text: &str) -> String {

@@ -77,3 +77,17 @@ fn warnings_notes_and_errors_are_escaped() {
     assert_eq!(err.text(), format!("warning: {indented}\n{indented}\n"));
     assert_eq!(CliError::new(HOSTILE).message(), indented);
 }
+
+#[test]
+fn log_on_terminal_keeps_only_its_colours() {
+    let log = "\x1b[1;31mred\x1b[m\r\n\x1b[2Ja\rb\x1b]52;c;eA==\x07\u{9b}\x1b[?1m\n";
+    let on_terminal =
+        "\x1b[1;31mred\x1b[m\n\\u001b[2Ja\\rb\\u001b]52;c;eA==\\u0007\\u009b\\u001b[?1m\n";
+
+    for (is_terminal, expected) in [(true, on_terminal), (false, log)] {
+        let (mut console, out, err) = console(is_terminal);
+        console.print_log(log).unwrap();
+        console.print_log_to_err(log);
+        assert_eq!([out.text(), err.text()], [expected; 2]);
+    }
+}

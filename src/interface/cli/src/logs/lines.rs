@@ -1,6 +1,6 @@
 //! The format of log lines, each with its task and its node as a prefix.
 
-use super::{FrameDecoder, LogOptions, task_path};
+use super::{FrameDecoder, LogOptions, LogSource, task_path};
 use crate::client::{Client, service_path};
 use crate::console::Console;
 use crate::error::CliError;
@@ -20,6 +20,8 @@ pub struct LinePrinter<'a> {
     hostnames: BTreeMap<String, String>,
     /// The names of services by their id.
     service_names: BTreeMap<String, String>,
+    /// The listed tasks that have no prefix yet, by their id.
+    tasks: BTreeMap<String, Task>,
     /// The text before a message, by the details of its line.
     prefixes: BTreeMap<String, String>,
     /// The nodes for which the agent has reported missing lines.
@@ -27,19 +29,33 @@ pub struct LinePrinter<'a> {
 }
 
 impl<'a> LinePrinter<'a> {
-    pub async fn new(args: &'a LogOptions, client: &'a Client) -> Result<Self, CliError> {
+    pub async fn new(
+        source: &LogSource,
+        args: &'a LogOptions,
+        client: &'a Client,
+    ) -> Result<Self, CliError> {
+        let (nodes, services, tasks) = tokio::join!(
+            client.get::<Vec<Node>>("/nodes"),
+            source.known_services(client),
+            source.known_tasks(client)
+        );
+
         let mut hostnames = BTreeMap::new();
         if !args.no_resolve {
-            for node in client.get::<Vec<Node>>("/nodes").await? {
+            for node in nodes? {
                 hostnames.insert(node.id, node.description.hostname);
             }
         }
 
+        let names = services
+            .iter()
+            .map(|it| (it.id.clone(), it.name().to_owned()));
         Ok(Self {
             args,
             client,
             hostnames,
-            service_names: BTreeMap::new(),
+            service_names: names.collect(),
+            tasks: BTreeMap::from_iter(tasks.into_iter().map(|task| (task.id.clone(), task))),
             prefixes: BTreeMap::new(),
             incomplete_nodes: BTreeSet::new(),
         })
@@ -59,13 +75,13 @@ impl<'a> LinePrinter<'a> {
                 continue;
             }
 
-            console.print_raw(&std::mem::take(&mut out))?;
+            console.print_log(&std::mem::take(&mut out))?;
             let mut error = String::new();
             self.append(&line, &mut error).await;
-            console.print_to_err_raw(&error);
+            console.print_log_to_err(&error);
         }
 
-        console.print_raw(&out)
+        console.print_log(&out)
     }
 
     /// Appends a line as `[time ]web.1.5x2yxqyuz0ip@node1    | message`.
@@ -133,8 +149,13 @@ impl<'a> LinePrinter<'a> {
     async fn task_name(&mut self, id: &str, node: &str) -> String {
         let short_id = short_id(id, self.args.no_trunc);
 
+        let task = match self.tasks.remove(id) {
+            Some(task) => Ok(task),
+            None => self.client.get(&task_path(id)).await,
+        };
+
         // The task may have been deleted after it logged the line.
-        let Ok(task) = self.client.get::<Task>(&task_path(id)).await else {
+        let Ok(task) = task else {
             return short_id;
         };
         let service = self.service_name(task.service_id).await;

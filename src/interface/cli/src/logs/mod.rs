@@ -2,17 +2,19 @@
 
 mod frames;
 mod lines;
+mod source;
 
 pub use frames::FrameDecoder;
+pub use source::LogSource;
 
-use crate::client::{Client, with_optional_query};
+use crate::client::{ApiError, Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::flag_values::{ValueError, parse_count};
 use crate::units::{Since, parse_since};
 use clap::Args;
 use lines::LinePrinter;
-use peer_api_types::{RunStatus, percent_encode};
+use peer_api_types::{ErrorCode, RunStatus, percent_encode};
 use std::collections::BTreeSet;
 
 /// The flags that select and format the lines.
@@ -81,19 +83,19 @@ pub async fn print_output(
 
     for task in &run.tasks {
         // Missing lines are reported, but do not change the result of the run.
-        print_lines(&task_path(task), &args, client, console).await?;
+        print_lines(&LogSource::Task(task.clone()), &args, client, console).await?;
     }
     Ok(())
 }
 
-/// Prints the logs of the stack, service or task at `resource_path`. Fails if lines are missing.
+/// Prints the logs of a stack, a service or a task. Fails if lines are missing.
 pub async fn print_logs(
-    resource_path: &str,
+    source: &LogSource,
     args: &LogOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let missing = print_lines(resource_path, args, client, console).await?;
+    let missing = print_lines(source, args, client, console).await?;
 
     // An agent that stops ends the stream, and may first lose its connections to healthy nodes.
     if args.follow {
@@ -110,20 +112,22 @@ pub async fn print_logs(
 
 /// Prints the lines, and returns the nodes whose logs are incomplete.
 async fn print_lines(
-    resource_path: &str,
+    source: &LogSource,
     args: &LogOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<BTreeSet<String>, CliError> {
-    let path = logs_path(resource_path, args, console.now())?;
-    let mut stream = client.stream(&path).await?;
+    let path = logs_path(&source.path(), args, console.now())?;
+    let (stream, printer) =
+        tokio::join!(client.stream(&path), LinePrinter::new(source, args, client));
+    let mut stream = stream.map_err(stream_error)?;
+    let mut printer = printer?;
 
-    let mut printer = LinePrinter::new(args, client).await?;
     let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {
         if !stream.is_multiplexed() {
             // The output of a container with a TTY is not framed, so the lines cannot be prefixed.
-            console.print_raw(&String::from_utf8_lossy(&bytes))?;
+            console.print_log(&String::from_utf8_lossy(&bytes))?;
             continue;
         }
 
@@ -132,6 +136,14 @@ async fn print_lines(
     }
 
     Ok(printer.incomplete_nodes)
+}
+
+/// Only the agent checks the pattern of `--grep`, but a wrong one is a fault of the command line.
+fn stream_error(error: ApiError) -> CliError {
+    if error.is(ErrorCode::InvalidArgument) {
+        return CliError::usage(CliError::from(error).message());
+    }
+    error.into()
 }
 
 /// Returns the path of the log stream of the object at `resource_path`.

@@ -2,9 +2,9 @@
 
 use super::lock::LOCK_CONFIG;
 use super::service::network_targets;
-use crate::client::{ApiError, Client, service_path, with_query};
+use crate::client::{ApiError, Client, service_path};
 use crate::error::CliError;
-use crate::list::encode_filters;
+use crate::stack::with_filter;
 use peer_api_types::{
     Network, Node, NodeSpec, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
     percent_encode,
@@ -246,12 +246,6 @@ impl ClusterClient {
         let path = format!("/nodes/{id}/update?version={}", node.version.index);
         self.write(&path, &spec, None).await
     }
-}
-
-/// Returns the path of a list with one filter.
-pub fn with_filter(path: &str, key: &str, value: &str) -> String {
-    let filters = encode_filters(&[(key, value)]).unwrap_or_default();
-    with_query(path, &[("filters", &filters)])
 }
 
 /// Returns true if the task runs and is meant to keep running.

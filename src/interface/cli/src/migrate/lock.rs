@@ -4,8 +4,9 @@
 //! A killed command leaves the config behind, so another command removes a config that has not
 //! changed for [`EXPIRY`]. This needs no agreement between the managers' clocks.
 
-use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, with_filter};
+use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL};
 use crate::error::CliError;
+use crate::stack::with_filter;
 use peer_api_types::{CreateResponse, Object};
 use serde_json::json;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::flag_values::parse_count;
 use crate::jobs::{self, RunRef};
-use crate::logs::{LogOptions, print_logs, task_path};
+use crate::logs::{LogOptions, LogSource, print_logs, task_path};
 use crate::stack::with_filter;
 use clap::Args;
 use peer_api_types::{Service, Task};
@@ -34,23 +34,23 @@ pub struct Logs {
 
 /// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let resource_paths = match args.run {
-        Some(number) => task_paths_of_run(args, number, client).await?,
-        None => vec![resolve_resource_path(&args.service, client).await?],
+    let sources = match args.run {
+        Some(number) => tasks_of_run(args, number, client).await?,
+        None => vec![resolve_source(&args.service, client).await?],
     };
 
-    for resource_path in &resource_paths {
-        print_logs(resource_path, &args.options, client, console).await?;
+    for source in &sources {
+        print_logs(source, &args.options, client, console).await?;
     }
     Ok(())
 }
 
-/// Returns the API paths of the tasks of a run. Fails if there are none.
-async fn task_paths_of_run(
+/// Returns the tasks of a run. Fails if there are none.
+async fn tasks_of_run(
     args: &Logs,
     number: u64,
     client: &Client,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<LogSource>, CliError> {
     let job: Service = client.get(&service_path(&args.service)).await?;
     let reference = RunRef {
         job: job.name().to_owned(),
@@ -75,23 +75,23 @@ async fn task_paths_of_run(
         return Err(CliError::new(format!("--follow: {title} has several tasks")).hint(hint));
     }
 
-    Ok(run.tasks.iter().map(|task| task_path(task)).collect())
+    Ok(run.tasks.into_iter().map(LogSource::Task).collect())
 }
 
-/// Returns the API path of the service called `name`, or else of the task with that name or id.
-async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, CliError> {
+/// Returns the service called `name`, or else the task with that name or id.
+async fn resolve_source(name: &str, client: &Client) -> Result<LogSource, CliError> {
     match client.get::<Service>(&service_path(name)).await {
-        Ok(service) => return Ok(service_path(&service.id)),
+        Ok(service) => return Ok(LogSource::Service(service.id)),
         Err(error) if error.is_not_found() => {}
         Err(error) => return Err(error.into()),
     }
 
     if let Some(task) = newest_task_of_slot(name, client).await {
-        return Ok(task_path(&task.id));
+        return Ok(LogSource::Task(task.id));
     }
 
     match client.get::<Task>(&task_path(name)).await {
-        Ok(task) => Ok(task_path(&task.id)),
+        Ok(task) => Ok(LogSource::Task(task.id)),
         Err(error) if error.is_not_found() => {
             Err(CliError::new(format!("no such task or service: {name}"))
                 .hint("list services with: peer service ls"))

@@ -1,11 +1,11 @@
 //! `peer stack logs`.
 
 use super::target::StackArg;
-use super::{no_such_stack, stack_path, stack_status};
+use super::{no_such_stack, stack_status};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::logs::{LogOptions, print_logs};
+use crate::logs::{LogOptions, LogSource, print_logs};
 use clap::Args;
 
 const EXAMPLES: &str = "\
@@ -34,5 +34,5 @@ pub async fn logs(args: &LogsArgs, client: &Client, console: &mut Console) -> Re
         return Err(no_such_stack(&name));
     }
 
-    print_logs(&stack_path(&name), &args.options, client, console).await
+    print_logs(&LogSource::Stack(name), &args.options, client, console).await
 }

@@ -168,11 +168,11 @@ pub(crate) fn with_filter(path: &str, key: &str, value: &str) -> String {
 }
 
 /// Adds a filter for the objects of one stack to an API path.
-fn with_stack_filter(path: &str, stack: &str) -> String {
+pub(crate) fn with_stack_filter(path: &str, stack: &str) -> String {
     with_filter(path, "label", &format!("{NAMESPACE_LABEL}={stack}"))
 }
 
-fn stack_path(stack: &str) -> String {
+pub(crate) fn stack_path(stack: &str) -> String {
     format!("/peer/stacks/{}", percent_encode(stack))
 }
 
