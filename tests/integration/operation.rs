@@ -54,9 +54,9 @@ async fn stack_logs_are_merged_in_time_order_and_filtered() {
     }
 
     assert_eq!(cli.run(0, "service logs --grep second shop_a").await, "");
-    cli.try_run(0, "stack logs --grep ( shop")
-        .await
-        .expect_error("unclosed group");
+    let invalid = cli.try_run(0, "stack logs --grep ( shop").await;
+    assert_eq!(invalid.code, Some(2));
+    invalid.expect_error("unclosed group");
     cli.try_run(0, "stack logs sho").await.expect_error("sho");
 
     let mut following = RunningCommand::spawn(&mut cli.command(0, "stack logs -f --grep th shop"));
@@ -229,5 +229,24 @@ async fn drain_with_wait_fails_if_the_replacement_keeps_crashing() {
 
     let drain = "node update --availability drain --wait --timeout 8s node1";
     cli.try_run(0, drain).await.expect_error("timed out");
+
+    // The node is empty by now, but the drain has still not succeeded.
+    cli.try_run(0, drain).await.expect_error("web");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_cannot_move_the_volumes_of_a_node_that_is_down() {
+    let mut cli = CliHarness::start(PEER, 3).await;
+    let create = "service create --name db --constraint node.hostname==node3 \
+                  --mount type=volume,source=data,target=/data demo/greeter:1";
+    cli.run(0, create).await;
+
+    cli.demo.kill(2).await;
+    cli.wait_for_output(0, "node ls", |text| text.contains("Down"))
+        .await;
+
+    let drain = "node update --availability drain --move-volumes node3";
+    cli.try_run(0, drain).await.expect_error("it is down");
     cli.demo.shutdown().await;
 }

@@ -11,6 +11,7 @@ use crate::query::Query;
 use crate::query::describe::list;
 use crate::query::view::NodeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::nodes::reboot::RebootLabel;
 use peer_model::nodes::{Availability, EngineState, Liveness, NodeDescription, REBOOT_LABEL};
 use peer_model::problem::{MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem};
 use std::cell::LazyCell;
@@ -66,9 +67,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 }
 
 fn unfinished_reboot(node: &NodeView, hostname: &str) -> Option<Condition> {
-    // The label has a third part once the command has drained the node.
-    let marker = node.spec.labels.get(REBOOT_LABEL)?;
-    if marker.split(',').count() < 3 || node.spec.availability != Availability::Drain {
+    let label = RebootLabel::parse(node.spec.labels.get(REBOOT_LABEL)?)?;
+    if label.availability.is_none() || node.spec.availability != Availability::Drain {
         return None;
     }
 

@@ -6,9 +6,10 @@ use crate::client::{ApiResult, Client, POLL_INTERVAL, node_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::ssh::printable_line;
+use crate::stack::with_filter;
 use peer_api_types::{
     Availability, ClusterStatus, ConditionKind, DrainEffect, DrainedTasks, Node, Service,
-    ServiceState, Severity, Subject,
+    ServiceState, Severity, Subject, Task,
 };
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -24,6 +25,21 @@ pub async fn plan(node: &str, client: &Client) -> ApiResult<Vec<DrainedTasks>> {
     client
         .get(&format!("/peer{}/drain-plan", node_path(node)))
         .await
+}
+
+/// Returns the services whose tasks have already left a drained node. A repeated wait includes
+/// them, because an earlier one may have failed while their replacements did not run.
+pub async fn already_moved(node: &str, client: &Client) -> ApiResult<Vec<DrainedTasks>> {
+    let tasks: Vec<Task> = client.get(&with_filter("/tasks", "node", node)).await?;
+    let ids = BTreeSet::from_iter(tasks.into_iter().map(|task| task.service_id));
+
+    let services: Vec<Service> = client.get("/services").await?;
+    let moved = services.iter().filter(|service| ids.contains(&service.id));
+    Ok(Vec::from_iter(moved.map(|service| DrainedTasks {
+        service: service.name().to_owned(),
+        effect: DrainEffect::Moves,
+        ..DrainedTasks::default()
+    })))
 }
 
 /// Fails if a task would stay on the node `name`. With `moves_volumes`, a volume is no obstacle.

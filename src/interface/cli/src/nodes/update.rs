@@ -136,13 +136,18 @@ async fn drain_completely(
 
     // Neither a wrong flag nor another task may fail the command after the volumes have moved.
     args.edit(&mut node.spec.clone())?;
-    let plan = drain::plan(&node.id, client).await?;
+    let mut plan = drain::plan(&node.id, client).await?;
     if args.wait {
         drain::check_can_finish(name, &plan, args.move_volumes)?;
+    }
+    if args.wait && node.spec.availability == Availability::Drain {
+        plan.extend(drain::already_moved(&node.id, client).await?);
     }
 
     // Moving first keeps each task running until its own volume is copied.
     if args.move_volumes {
+        check_can_copy(&node, client).await?;
+
         let hint = format!(
             "{} was not drained; resolve this and repeat the command",
             args.node
@@ -175,6 +180,19 @@ async fn drain_completely(
     let waited = drain.wait(client, console).await;
     waited.map_err(|error| drain::with_drained_hint(error, name))?;
     console.line(&args.node)
+}
+
+/// Fails if the node has volumes, but is down.
+async fn check_can_copy(node: &Node, client: &Client) -> Result<(), CliError> {
+    if !node.is_down() || volumes::bound_to(&node.id, client).await?.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!("cannot move the volumes of {}: it is down", node.hostname());
+    Err(CliError::new(message).hint(
+        "start it; if it is lost, run `peer volume failover --force VOLUME` for a volume with a \
+         standby, and `peer volume restore --all` for the others",
+    ))
 }
 
 /// Prints what happens to the tasks and the volumes of a drained node. The update has already

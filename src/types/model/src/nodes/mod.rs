@@ -2,6 +2,7 @@
 
 pub mod disk;
 pub mod generic_resources;
+pub mod reboot;
 
 use crate::ids::{NodeId, ServiceId};
 use crate::networks::NetworkSupport;

@@ -1,12 +1,10 @@
 //! The label that marks a node which a run of `peer cluster reboot` has not finished.
-//!
-//! Its value is `COMMAND,STARTED[,AVAILABILITY]`: a digest of `--exec`, the Unix time of the run's
-//! start, and, once the run has drained the node, the availability to restore.
 
 use crate::error::CliError;
 use jiff::Timestamp;
 use peer_api_types::{Availability, Node, NodeSpec};
 use peer_model::nodes::REBOOT_LABEL;
+use peer_model::nodes::reboot::RebootLabel;
 use std::time::Duration;
 
 /// After this time, the nodes that a run has finished may need patches again.
@@ -21,13 +19,14 @@ pub struct Marker {
 
 impl Marker {
     pub fn read(spec: &NodeSpec) -> Option<Self> {
-        let mut parts = spec.labels.get(REBOOT_LABEL)?.split(',');
+        let label = RebootLabel::parse(spec.labels.get(REBOOT_LABEL)?)?;
         Some(Self {
-            command: parts.next()?.to_owned(),
-            started: Timestamp::from_second(parts.next()?.parse().ok()?).ok()?,
+            command: label.command,
+            started: Timestamp::from_second(label.started_s).ok()?,
             // An operator who has reactivated the node has ended the drain of that run.
-            availability: parts
-                .next()
+            availability: label
+                .availability
+                .as_deref()
                 .filter(|_| spec.availability == Availability::Drain)
                 .map(Availability::from),
         })
@@ -35,12 +34,14 @@ impl Marker {
 
     /// An edit for `update_node`, which stores this marker.
     pub fn write(&self, spec: &mut NodeSpec) -> Result<(), CliError> {
-        let mut value = format!("{},{}", self.command, self.started.as_second());
-        if let Some(availability) = &self.availability {
-            value.extend([",", availability.as_str()]);
-        }
+        let label = RebootLabel {
+            command: self.command.clone(),
+            started_s: self.started.as_second(),
+            availability: self.availability.as_ref().map(|it| it.as_str().to_owned()),
+        };
 
-        spec.labels.insert(REBOOT_LABEL.to_owned(), value);
+        spec.labels
+            .insert(REBOOT_LABEL.to_owned(), label.to_string());
         Ok(())
     }
 

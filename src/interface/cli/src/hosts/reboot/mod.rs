@@ -40,7 +40,8 @@ Examples:
 /// a day, the same command continues with the nodes that are left.
 ///
 /// It reaches the nodes as `peer cluster upgrade` does. If you run it on a node, that one is last,
-/// and finishes the work by itself after its boot.
+/// and finishes the work by itself after its boot. The command then exits with 5, because it cannot
+/// see the result.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct RebootArgs {
@@ -197,11 +198,12 @@ async fn reboot_all(
         })?;
 
         if node.is_local {
-            return console.line(&format!(
+            console.line(&format!(
                 "{} reboots now. It then reactivates itself and rebalances the services; \
                  check that with: journalctl -u peer-reboot-finish",
                 node.name
-            ));
+            ))?;
+            return Err(CliError::outcome_unknown(""));
         }
         console.line(&format!("{} was rebooted", node.name))?;
     }

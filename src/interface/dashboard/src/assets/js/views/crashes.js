@@ -44,21 +44,25 @@ export const unreachableFooter = (nodes) =>
   nodes.map(({ Hostname, Reason }) => h("p.card-footer", "Incomplete without ", hostLink(Hostname), `: ${Reason}`));
 
 /**
- * A card with the crashes, newest first, if there are any.
+ * A card with the crashes, newest first, unless all nodes have reported that there are none.
  * @param {{ id: string }} service
  */
 export function crashesCard({ id }) {
   if (!may("debug")) return null;
 
-  /** @type {{ data: { Crashes: Crash[], Unreachable: UnreachableNode[] } | null }} */
-  const { data } = poll(`crashes/${id}`, POLL_INTERVAL_MS);
-  if (!data?.Crashes.length) return null;
+  /** @type {{ data: { Crashes: Crash[], Unreachable: UnreachableNode[] } | null, error: string | null }} */
+  const { data, error } = poll(`crashes/${id}`, POLL_INTERVAL_MS);
+  const crashes = error ? [] : (data?.Crashes ?? []);
+  const unreachable = data?.Unreachable ?? [];
+  if (!error && crashes.length === 0 && unreachable.length === 0) return null;
+
+  const empty = { text: error ? `Cannot load the crashes: ${error}.` : "No crashes on the other nodes." };
 
   /** @type {Cell} */
   const key = (crash) => `${crash.TaskID} ${crash.Time}`;
   return card(
     { part: "crashes", title: "Crashes", aside: "Last 7 days" },
-    table({ label: "Crashes", rows: data.Crashes.toReversed(), key, columns: COLUMNS, empty: null }),
-    unreachableFooter(data.Unreachable),
+    table({ label: "Crashes", rows: crashes.toReversed(), key, columns: COLUMNS, empty }),
+    unreachableFooter(unreachable),
   );
 }
