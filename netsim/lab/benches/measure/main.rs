@@ -8,6 +8,7 @@
     reason = "the benchmarks use real clocks and files"
 )]
 
+mod commands;
 mod compose;
 mod deploy;
 mod engines;
@@ -65,6 +66,8 @@ enum Benchmark {
     Deploy(Rounds),
     /// Compare a deploy on three nodes with Compose on one engine (needs docker-compose)
     Compose(Rounds),
+    /// Time the daily commands through each interface, at two sizes
+    Commands,
     /// Measure many agents on loopback with the built-in engine (needs neither root nor Docker)
     Scale(scale::Options),
 }
@@ -95,6 +98,7 @@ fn main() -> Result<()> {
         Benchmark::Standby(options) => standby::run(&target, &options),
         Benchmark::Deploy(rounds) => deploy::run(&target, rounds),
         Benchmark::Compose(rounds) => compose::run(&target, rounds),
+        Benchmark::Commands => commands::run(&target),
         Benchmark::Scale(options) => scale::run(&target, &options),
     }
 }

@@ -73,6 +73,11 @@ impl Client {
         self.request("POST", path, Some(body))
     }
 
+    /// Sends a `DELETE` request.
+    pub fn delete(&self, path: &str) -> Result<()> {
+        self.request("DELETE", path, None).map(drop)
+    }
+
     fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         request_json_with_timeout(remaining, &self.socket, method, path, body)

@@ -31,7 +31,7 @@ pub enum Benchmark {
     Update,
     /// The drain of a node with many tasks
     Drain,
-    /// Many small services, deployed and then updated
+    /// Many small services, deployed, updated and removed
     Services,
     /// The time to form a cluster, and its cost when idle
     Idle,
@@ -143,11 +143,17 @@ pub fn run(target: &Target, options: &Options) -> Result<()> {
             columns,
             measure: &workload::update_services,
         };
+        let remove = Step {
+            name: "remove-services",
+            title: "Scale: memory after the removal of many services",
+            columns: workload::REMOVAL_COLUMNS,
+            measure: &workload::remove_services,
+        };
         tables.extend(run_steps(
             config,
             "Services",
             &options.services,
-            &[deploy, update],
+            &[deploy, update, remove],
         ));
     }
 

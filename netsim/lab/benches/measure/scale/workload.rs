@@ -22,6 +22,9 @@ const CLIENTS: usize = 8;
 /// The pause before a measurement, in which the work of the previous step ends.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
+/// The pause in which an agent returns its free memory to the system.
+const TRIM_TIME: Duration = Duration::from_secs(45);
+
 const TIME: Column = Column {
     key: "time_s",
     title: "Time (s)",
@@ -47,6 +50,28 @@ const MEMORY: Column = Column {
     title: "Leader's peak anonymous memory (MiB)",
     decimals: 1,
 };
+const MEMORY_IN_USE: Column = Column {
+    key: "in_use_mib",
+    title: "Leader's anonymous memory with the services (MiB)",
+    decimals: 1,
+};
+const MEMORY_LEFT: [Column; 3] = [
+    Column {
+        key: "first_removal_mib",
+        title: "After their removal",
+        decimals: 1,
+    },
+    Column {
+        key: "second_removal_mib",
+        title: "After a second deploy and removal",
+        decimals: 1,
+    },
+    Column {
+        key: "third_removal_mib",
+        title: "After a third",
+        decimals: 1,
+    },
+];
 const ELECTIONS: Column = Column {
     key: "leader_changes",
     title: "Leader changes",
@@ -57,6 +82,14 @@ const ELECTIONS: Column = Column {
 pub const ROLLOUT_COLUMNS: &[Column] = &[TIME, MIN_TIME, CPU, FOLLOWER_CPU, MEMORY, ELECTIONS];
 /// The columns that [`deploy_services`] and [`update_services`] measure.
 pub const SERVICES_COLUMNS: &[Column] = &[TIME, CPU, FOLLOWER_CPU, MEMORY, ELECTIONS];
+
+/// The columns that [`remove_services`] measures.
+pub const REMOVAL_COLUMNS: &[Column] = &[
+    MEMORY_IN_USE,
+    MEMORY_LEFT[0],
+    MEMORY_LEFT[1],
+    MEMORY_LEFT[2],
+];
 
 /// Returns the spec of a service that runs this version of the greeter.
 pub fn service_spec(name: &str, version: u8, replicas: usize) -> Value {
@@ -153,6 +186,32 @@ pub fn update_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     measure(cluster, row, "all updates are complete", start, |cluster| {
         updated_services(cluster) == services.len()
     })
+}
+
+/// Measures the leader's memory after the removal of all services. New services then repeat that,
+/// which shows whether the memory that is left keeps growing.
+pub fn remove_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
+    let leader = cluster.leader().context("the cluster has no leader")?;
+    row.set(MEMORY_IN_USE, cluster.agents[leader].anonymous_mib()?);
+
+    for (round, column) in MEMORY_LEFT.into_iter().enumerate() {
+        cluster.reset_deadline();
+        if round > 0 {
+            deploy_services(cluster, &mut Row::new(row.size))?;
+        }
+
+        let client = cluster.client(cluster.followers().next().context("no follower")?);
+        let services: Vec<Value> = serde_json::from_value(client.get("/services")?)?;
+        for_each_concurrently(&services, |service| {
+            let id = service["ID"].as_str().context("a service has no id")?;
+            client.delete(&format!("/services/{id}"))
+        })?;
+
+        cluster.wait_until("no task runs", |cluster| Ok(running(cluster) == 0))?;
+        cluster.run_for(TRIM_TIME)?;
+        row.set(column, cluster.agents[leader].anonymous_mib()?);
+    }
+    Ok(())
 }
 
 /// Updates a service with one task to version 2.
