@@ -149,6 +149,11 @@ pub trait DataPlane: Send + Sync {
         MeshView::default()
     }
 
+    /// Returns the routes of [`Self::view`], without its cost of listing the kernel's connections.
+    fn route_stats(&self) -> Vec<RouteStats> {
+        Vec::new()
+    }
+
     /// Returns the routes that are not served, because a proxy ends TLS and is not trusted.
     fn redirect_loops(&self) -> Vec<NodeProblem> {
         Vec::new()

@@ -204,6 +204,10 @@ impl DataPlane for UserspaceDataPlane {
         self.routing.view()
     }
 
+    fn route_stats(&self) -> Vec<crate::RouteStats> {
+        self.routing.routes().stats()
+    }
+
     fn redirect_loops(&self) -> Vec<NodeProblem> {
         self.routing.routes().redirect_loops()
     }

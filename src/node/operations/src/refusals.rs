@@ -97,7 +97,7 @@ impl RefusalService {
     fn local(&self) -> Refusals {
         let mut refusals = Refusals::new();
 
-        for route in self.mesh.view().routes {
+        for route in self.mesh.route_stats() {
             for (guard, count) in route.refused.into_iter().filter(|(_, count)| *count > 0) {
                 let key = (
                     route.service.clone(),

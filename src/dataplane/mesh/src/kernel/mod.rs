@@ -217,6 +217,10 @@ impl DataPlane for KernelDataPlane {
         )
     }
 
+    fn route_stats(&self) -> Vec<crate::RouteStats> {
+        self.userspace.route_stats()
+    }
+
     fn redirect_loops(&self) -> Vec<NodeProblem> {
         self.userspace.redirect_loops()
     }

@@ -98,7 +98,7 @@ async fn scrape_stacks(
         .query(|core| core.query().run_summaries())
         .await?;
     runs.retain(|summary| territory.sees_service(&summary.name));
-    let mut traffic = dashboard.mesh.view().routes;
+    let mut traffic = dashboard.mesh.route_stats();
     traffic.retain(|stats| territory.sees_service(&stats.service));
 
     let mut usages = dashboard
