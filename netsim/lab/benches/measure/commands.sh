@@ -91,7 +91,8 @@ END
     done
 }
 
-wait_for_replicas() {
+docker_until_running() {
+    docker "$@" || return
     until [ "$(docker service ls --format '{{.Replicas}}' | grep -c '^2/2')" = $services ]; do
         sleep 0.2
     done
@@ -109,8 +110,8 @@ if [ "$orchestrator" = peer ]; then
 
     once 'Deploy a new stack' socket deploy shop
 else
-    docker stack deploy -c compose.yaml shop >/dev/null
-    wait_for_replicas
+    time=$(milliseconds docker_until_running stack deploy -c compose.yaml shop)
+    printf '%s\t%s\t%s\n' 'Deploy a new stack' docker "$time"
 fi
 
 until [ "$(docker service logs --tail 1 "shop_app$services" | grep -c items/2000)" = 2 ]; do
@@ -132,8 +133,8 @@ peer_row 'Inspect a service' 'service inspect shop_app1' 'docker service inspect
 peer_row 'List nodes' 'node ls' 'docker node ls' 'http /nodes'
 peer_row 'List secrets' 'secret ls' 'docker secret ls' 'http /secrets'
 peer_row 'List volumes' 'volume ls' 'http /peer/volumes'
-peer_row 'List routes' 'route ls' 'http /peer/routes' 'dashboard /routes'
 peer_row 'Begin a maintenance' 'route maintenance on app1.shop.test'
+peer_row 'List routes' 'route ls' 'http /peer/routes' 'dashboard /routes'
 peer_row 'Logs of a service' 'service logs shop_app1' 'docker service logs shop_app1' \
     'http /services/shop_app1/logs?stdout=1'
 peer_row 'Logs of the stack' 'stack logs shop' 'http /peer/stacks/shop/logs?stdout=1'
