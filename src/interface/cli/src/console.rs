@@ -19,7 +19,9 @@ pub struct Console {
     pub is_terminal: bool,
     /// True while stdout is reserved for a formatted result. Other output then goes to stderr.
     pub is_stdout_reserved: bool,
+    /// True if stdout is any terminal, even one that cannot redraw.
     is_out_tty: bool,
+    /// The same for stderr.
     is_err_tty: bool,
     colours: bool,
     /// Messages already printed by [`Console::warn_once`] or [`Console::note_once`].

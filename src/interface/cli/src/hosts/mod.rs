@@ -25,7 +25,6 @@ use peer_api_types::{ClusterStatus, Liveness, Node, NodeState};
 use peer_model::nodes::SSH_LABEL;
 use shell::{HostShell, Probe};
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a node may take to become healthy after its agent has started.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,16 +37,12 @@ fn display_name(node: &Node) -> String {
     printable_line(node.hostname())
 }
 
-/// Runs `work` until it ends, the user presses Ctrl-C, or a pipeline is cancelled with SIGTERM.
+/// Runs `work` until it ends or the user presses Ctrl-C.
 async fn interruptible(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let mut terminate = signal(SignalKind::terminate())
-        .map_err(|error| CliError::new(format!("cannot handle SIGTERM: {error}")))?;
-
     tokio::select! {
         // Install the signal handler before any work is done.
         biased;
         _ = tokio::signal::ctrl_c() => Err(CliError::interrupted()),
-        _ = terminate.recv() => Err(CliError::interrupted()),
         result = work => result,
     }
 }
