@@ -217,7 +217,7 @@ fn leave(harness: &Harness<'_>, node: usize) -> Result<()> {
         let Err(error) = harness.lab.peer_ok(node, &["leave", "--timeout", "5m"]) else {
             return Ok(());
         };
-        if !error.to_string().contains("its availability was changed") {
+        if !error.to_string().contains("during the drain") {
             return Err(error);
         }
 
