@@ -139,7 +139,7 @@ async fn is_in_another_namespace(engine: &EngineChoice) -> Option<bool> {
         return None;
     };
 
-    let connection = tokio::net::UnixStream::connect(socket).await.ok()?;
+    let connection = peer_io_util::engine_socket::connect(socket).await.ok()?;
     let pid = connection.peer_cred().ok()?.pid()?;
 
     // Only the engine's own process counts. The socket may belong to a proxy or to systemd.

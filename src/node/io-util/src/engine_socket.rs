@@ -18,6 +18,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tokio::net::UnixStream;
 
 /// The minimum time between two searches for an engine that is not running.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +29,7 @@ const LISTENING: &str = "00010000";
 static SOCKETS: Mutex<BTreeMap<PathBuf, Socket>> = Mutex::new(BTreeMap::new());
 
 /// Checks that a connection to the engine's socket at `path` would not start a stopped engine. Call
-/// it before every connection.
+/// it before each connection that [`connect`] does not make.
 ///
 /// # Errors
 /// Fails if the engine was running and has stopped, while systemd still listens.
@@ -47,6 +48,15 @@ pub fn check(path: &Path) -> io::Result<()> {
         return Err(io::Error::other("the engine is stopped"));
     }
     Ok(())
+}
+
+/// Connects to the engine's socket at `path`.
+///
+/// # Errors
+/// Fails like [`check`], or if the connection fails.
+pub async fn connect(path: &Path) -> io::Result<UnixStream> {
+    check(path)?;
+    UnixStream::connect(path).await
 }
 
 fn sockets() -> MutexGuard<'static, BTreeMap<PathBuf, Socket>> {

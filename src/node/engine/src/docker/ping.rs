@@ -7,7 +7,6 @@ use peer_model::engine::OpError;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 
 const REQUEST: &[u8] = b"GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
 /// Length of the status line up to the end of the status code.
@@ -33,8 +32,7 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
 }
 
 async fn read_status(socket: &Path) -> Result<[u8; STATUS_LEN], Error> {
-    peer_io_util::engine_socket::check(socket)?;
-    let mut stream = UnixStream::connect(socket).await?;
+    let mut stream = peer_io_util::engine_socket::connect(socket).await?;
     stream.write_all(REQUEST).await?;
 
     let mut status = [0; STATUS_LEN];

@@ -24,7 +24,6 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for the agent's own requests to the engine. A hung engine must not block `docker node
@@ -195,8 +194,7 @@ impl EngineProxy {
             ))
         };
 
-        peer_io_util::engine_socket::check(&self.socket).map_err(|error| unavailable(&error))?;
-        let stream = UnixStream::connect(&self.socket)
+        let stream = peer_io_util::engine_socket::connect(&self.socket)
             .await
             .map_err(|error| unavailable(&error))?;
         let response = send_on(stream, request)

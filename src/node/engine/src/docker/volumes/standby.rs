@@ -9,7 +9,6 @@ use bollard::models::{Volume, VolumeCreateRequest};
 use peer_model::engine::OpError;
 use peer_model::volumes::standby::CopyId;
 use std::path::Path;
-use tokio::net::UnixStream;
 
 /// The driver option with the directory that a volume binds.
 const DEVICE_OPTION: &str = "device";
@@ -64,7 +63,7 @@ impl DockerEngine {
     /// Returns the process that listens on the engine's socket. With socket activation, that is
     /// systemd, whose mounts the engine normally shares.
     pub(super) async fn pid(&self) -> Result<Option<i32>, OpError> {
-        let connection = UnixStream::connect(&self.inner.socket).await;
+        let connection = peer_io_util::engine_socket::connect(&self.inner.socket).await;
         let connection = connection.map_err(|error| OpError::Unreachable(error.to_string()))?;
         Ok(connection.peer_cred().map_err(refused)?.pid())
     }
