@@ -20,6 +20,8 @@ const MAX_KILL_DELAY_MS: u64 = 1_000;
 const KILLS_IN_A_ROW: usize = 5;
 /// How many times in a row the operators may cancel `peer leave`.
 const MAX_CANCELLED_LEAVES: usize = 10;
+/// The errors of `peer leave` if an operator changes the node during its drain, and just after it.
+const CANCELLED_LEAVE: [&str; 2] = ["during the drain", "another client changed the node"];
 /// How long operators change services after each upgrade or downgrade.
 const CHANGES_BETWEEN_UPGRADES: Duration = Duration::from_secs(2);
 
@@ -211,13 +213,14 @@ pub fn joins(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<S
     ))
 }
 
-/// Runs `peer leave`, and repeats it if an operator reactivates or pauses `node` during the drain.
+/// Runs `peer leave`, and repeats it if an operator changes `node` meanwhile.
 fn leave(harness: &Harness<'_>, node: usize) -> Result<()> {
     for _ in 0..=MAX_CANCELLED_LEAVES {
         let Err(error) = harness.lab.peer_ok(node, &["leave", "--timeout", "5m"]) else {
             return Ok(());
         };
-        if !error.to_string().contains("during the drain") {
+        let message = error.to_string();
+        if !CANCELLED_LEAVE.iter().any(|text| message.contains(text)) {
             return Err(error);
         }
 
