@@ -21,7 +21,7 @@ use peer_model::nodes::{Availability, Liveness};
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
-use peer_model::tasks::{Slot, Task};
+use peer_model::tasks::{Slot, Task, TaskPhase};
 use peer_routing::{Frontend, RouteTarget};
 use std::collections::BTreeSet;
 
@@ -433,6 +433,14 @@ pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<Violation> {
         .collect();
 
     for task in live_tasks(core) {
+        // A job's completed task is only a record of its result, and must not run again.
+        let status = core.inspect().store().status(task.id);
+        let spec = core.inspect().parsed_spec(task.revision);
+        let is_complete = status.is_some_and(|status| status.phase == TaskPhase::Complete);
+        if is_complete && spec.is_some_and(|spec| spec.mode.is_job()) {
+            continue;
+        }
+
         let is_movable = matches!(task.slot, Slot::Replica(_)) && movable.contains(&task.service);
         if is_movable
             && let Some(node) = task.node
