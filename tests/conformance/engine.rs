@@ -383,7 +383,7 @@ pub fn missing_image_fails_with_engine_message(driver: &mut impl EngineDriver) {
     assert_eq!(harness.list(), []);
 }
 
-/// A container that exits is reported with its exit code, and its probe fails.
+/// A container that exits is reported with its exit code, its probe fails, and it never runs again.
 pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let plan = harness.plan(&harness.images.crashing.clone());
@@ -397,9 +397,10 @@ pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
         "{error:?}, not {expected}"
     );
 
-    harness
-        .start(&plan)
-        .expect("an exited container should start again");
+    let exited = harness.state(&plan);
+    harness.start(&plan).unwrap();
+    assert_eq!(harness.state(&plan), exited, "it has run again");
+
     harness.remove(&plan).unwrap();
 }
 

@@ -752,7 +752,7 @@ impl Engine {
         let Some(container) = self.containers.get(name) else {
             return refused(format!("No such container: {name}"));
         };
-        if container.is_running() {
+        if container.state != ContainerState::Created {
             return Ok(());
         }
         self.check_conflicts(&container.plan)?;

@@ -58,7 +58,8 @@ pub enum EngineOp {
     },
     /// Creates the container. Succeeds if this agent already has a container with that name.
     Create(Box<ContainerPlan>),
-    /// Starts the container. Succeeds if it is already running.
+    /// Starts the container. Succeeds without an effect if it is running or has exited, because an
+    /// earlier start may have taken effect since the last list. A job would otherwise run twice.
     Start {
         /// Container name.
         name: String,

@@ -206,7 +206,7 @@ impl ContainerStore {
         let to_start =
             store.with_containers(|containers| match containers.get_owned(owner, name)? {
                 None => Err(refused(format!("No such container: {name}"))),
-                Some(container) if container.handle.is_some() => Ok(None),
+                Some(container) if container.observed.state != ContainerState::Created => Ok(None),
                 Some(container) => Ok(Some(ProcessConfig::from_container(container))),
             })?;
         let Some(process) = to_start else {
@@ -236,7 +236,7 @@ impl ContainerStore {
 
         // The container may have been removed or started while the ports were being bound.
         let started = store.with_containers(|containers| match containers.get_owned(owner, name) {
-            Ok(Some(container)) if container.handle.is_none() => {
+            Ok(Some(container)) if container.observed.state == ContainerState::Created => {
                 container.set_running(&process, address, handle.clone());
                 true
             }

@@ -62,7 +62,9 @@ use super::connect::Sandbox;
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, LiveRestoreStream, not_owned_error, owned_task, refused};
 use bollard::Docker;
-use bollard::models::{ContainerInspectResponse, ContainerSummary, SystemInfo};
+use bollard::models::{
+    ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, SystemInfo,
+};
 use bollard::query_parameters::{
     InspectContainerOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
     StartContainerOptions,
@@ -243,6 +245,7 @@ impl DockerEngine {
         let id = match cached_id {
             Some(id) => id,
             None => match self.find(owner, name).await? {
+                Some(container) if container.has_exited() => return Ok(()),
                 Some(container) => container.id,
                 None => return Err(refused(format!("No such container: {name}"))),
             },
@@ -435,6 +438,12 @@ struct OwnedContainer {
 impl OwnedContainer {
     fn is_running(&self) -> bool {
         observe::is_running(&self.inspect)
+    }
+
+    /// Returns true if the container has run and ended. One whose start has failed stays `created`.
+    fn has_exited(&self) -> bool {
+        let status = self.inspect.state.as_ref().and_then(|state| state.status);
+        status == Some(ContainerStateStatusEnum::EXITED)
     }
 
     fn network_names(&self) -> Vec<String> {
