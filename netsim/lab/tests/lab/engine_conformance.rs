@@ -160,7 +160,8 @@ async fn stop_kills_after_grace_period_and_supports_custom_signal() {
         Some(137)
     );
 
-    fixture.start(&ignores_sigterm).await.unwrap();
+    fixture.remove(&ignores_sigterm).await.unwrap();
+    fixture.create_and_start(&ignores_sigterm).await;
     fixture
         .probe(&ignores_sigterm, PORT, TIMEOUT)
         .await
