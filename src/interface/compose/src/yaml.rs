@@ -19,7 +19,7 @@ use reader::parse_strictly;
 use repair::repair;
 use serde_json::Value;
 
-/// Maximum number of syntax errors that [`repair`] corrects in one file.
+/// Maximum number of syntax errors that [`repair()`] corrects in one file.
 const MAX_REPAIRS: usize = 256;
 
 /// An error in a YAML document.

@@ -2,7 +2,7 @@
 //! It has the command's validation, and every property that general code needs.
 //!
 //! A feature's `commands` module has one `define_*` function for each of its commands.
-//! [`crate::requests::dispatch`] maps a request to that function.
+//! `crate::requests::dispatch` maps a request to that function.
 //!
 //! Invariant: the defaults permit the least. Only an administrator may request the command, a
 //! worker (a node that may only run tasks) may not send it, and it can be neither queued nor a part
@@ -170,7 +170,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Lets the command be a part of a [batch](crate::requests::batch), whose documentation has the
+    /// Lets the command be a part of a batch, whose documentation has the
     /// conditions.
     pub fn batchable(mut self) -> Self {
         self.is_batchable = true;

@@ -5,12 +5,12 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`ownership`] | The stack that a record belongs to |
-//! | [`territory`] | What a grant's stacks have, and what the client may see |
-//! | [`specs`], [`objects`] | The checks of a service, and of a secret, config or network |
-//! | [`routes`] | The checks of a route, and of what its rules refer to |
-//! | [`writes`] | The check of the records that a command changes |
-//! | [`lookalikes`] | The check that protects an administrator's new stack from names taken earlier |
+//! | `ownership` | The stack that a record belongs to |
+//! | `territory` | What a grant's stacks have, and what the client may see |
+//! | `specs`, `objects` | The checks of a service, and of a secret, config or network |
+//! | `routes` | The checks of a route, and of what its rules refer to |
+//! | `writes` | The check of the records that a command changes |
+//! | `lookalikes` | The check that protects an administrator's new stack from names taken earlier |
 //!
 //! A command is checked twice. Its [`Rule`] is checked before its validation, whose errors could
 //! otherwise describe the objects of other stacks. Its write is checked afterwards, whichever

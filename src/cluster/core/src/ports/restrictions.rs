@@ -1,6 +1,6 @@
 //! Detection of the changes that restrict a service's published ports.
 //!
-//! A [`Restriction`] is a change that removes a port, or that limits who can reach it with the
+//! A `Restriction` is a change that removes a port, or that limits who can reach it with the
 //! options `listen` and `allow`. Only the ports of the routing mesh, which every node opens, count.
 //! A port in host mode changes together with its task.
 

@@ -1,21 +1,21 @@
 //! Releases: the leader's way to change a whole stack.
 //!
 //! A client submits a *manifest*, which is the desired state of the stack. The leader tries all of
-//! its changes, and commits a *release* only if each one is valid. The [`controller`] then makes the
+//! its changes, and commits a *release* only if each one is valid. The `controller` then makes the
 //! changes, waits for the services, and rolls them back after a failure. To *write* a service is to
 //! create or update it, with the same validation as an operator's request.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`draft`], [`storage`] | A manifest on its way to the leader, and its sealed records |
-//! | [`commands`], [`undo`], [`removal`] | The requests of operators |
-//! | [`data`] | Which volumes and pushed images belong to a stack |
-//! | [`history`] | Which release is running, and which one has the stack's current files |
-//! | [`plan`], [`checks`], [`order`] | The validation of a release, and the order of its services |
-//! | [`trial`], [`writer`] | The changes of a release, both for its validation and for real |
-//! | [`controller`], [`runner`] | The progress of the running releases |
-//! | [`queries`], [`conditions`] | The state that clients read |
-//! | [`backup`] | The stacks in the cluster's backup |
+//! | [`draft`], `storage` | A manifest on its way to the leader, and its sealed records |
+//! | `commands`, `undo`, `removal` | The requests of operators |
+//! | `data` | Which volumes and pushed images belong to a stack |
+//! | `history` | Which release is running, and which one has the stack's current files |
+//! | [`plan`], `checks`, `order` | The validation of a release, and the order of its services |
+//! | `trial`, `writer` | The changes of a release, both for its validation and for real |
+//! | `controller`, `runner` | The progress of the running releases |
+//! | `queries`, `conditions` | The state that clients read |
+//! | `backup` | The stacks in the cluster's backup |
 //!
 //! # Invariants
 //!

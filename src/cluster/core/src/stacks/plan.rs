@@ -1,4 +1,4 @@
-//! The validation of a release. It makes all changes in a [`Trial`], a view of the cluster with
+//! The validation of a release. It makes all changes in a `Trial`, a view of the cluster with
 //! uncommitted writes, and does not wait for any service.
 //!
 //! The same code gives a client the *plan* of a release, which lists those changes.

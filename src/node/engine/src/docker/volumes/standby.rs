@@ -1,4 +1,4 @@
-//! The engine's part in the [copies of standby volumes](crate::volumes::standby).
+//! The engine's part in the copies of standby volumes.
 
 use super::{MOUNT_DIR, reader_name};
 use crate::docker::directories::mount_existing;
