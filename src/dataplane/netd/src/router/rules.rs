@@ -33,6 +33,12 @@ const NODE_TTL: u8 = 64;
 /// Lowers the segment size that a TCP handshake announces to what both routes of the packet carry.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 
+/// Drops the error with which the kernel gives up on ARP, so that the client repeats its SYN.
+///
+/// The forwarding probes start ARP before a container runs. The container can be ready between the
+/// last request and the end of that attempt, which then fails the first connections too.
+const HIDE_FAILED_ARP: &str = "icmp type destination-unreachable icmp code host-unreachable drop";
+
 /// The family and name of the table with the [`host_guard`] rules.
 pub const HOST_TABLE: &str = "ip peer-isolation";
 
@@ -50,6 +56,8 @@ pub const HOST_TABLE: &str = "ip peer-isolation";
 /// Chain `forward` lowers the TCP segment size, because the node's uplink may have a smaller MTU
 /// than a container. The other end of a connection would otherwise send segments that do not
 /// arrive, and the ICMP errors for them often do not either.
+///
+/// Chain `output` affects only the connections to published ports.
 pub fn host_guard() -> String {
     format!(
         r#"chain prerouting {{
@@ -62,6 +70,10 @@ chain forward {{
     type filter hook forward priority mangle
     iifname "{BRIDGE_PREFIX}*" {CLAMP_MSS}
     iifname {{ "{DEFAULT_BRIDGE}", "{INGRESS_INTERFACE}" }} {CLAMP_MSS}
+}}
+chain output {{
+    type filter hook output priority filter
+    ct mark & {MARK:#x} == {MARK:#x} {HIDE_FAILED_ARP}
 }}"#
     )
 }
@@ -148,6 +160,10 @@ table ip guard {{{chains}
         oifname "lo" drop
         ct state new ct mark set {MARK:#x}
         {CLAMP_MSS}
+    }}
+    chain output {{
+        type filter hook output priority filter;
+        ct status dnat {HIDE_FAILED_ARP}
     }}
 }}
 "#

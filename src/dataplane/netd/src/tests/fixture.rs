@@ -323,6 +323,13 @@ impl Node {
 
     /// Starts a container without a server, and adds it to this node's table.
     pub fn add_container(&mut self, ip: Ipv4Addr) -> Container {
+        let container = self.start_container(ip);
+        self.route_to_container(ip);
+        container
+    }
+
+    /// Starts a container without a server, of which the table knows nothing.
+    pub fn start_container(&self, ip: Ipv4Addr) -> Container {
         let namespace = Namespace::create().unwrap();
         let [_, network, _, host] = ip.octets();
         let port = format!("c{network}-{host}");
@@ -336,15 +343,19 @@ impl Node {
             &namespace,
             &format!("ip link set lo up; ip address add {ip}/16 dev eth0; ip link set eth0 up"),
         );
+        Container { namespace, ip }
+    }
+
+    /// Adds the address of a local container to the table.
+    pub fn route_to_container(&mut self, ip: Ipv4Addr) {
         self.apply([address(
             ip,
             Target::Container(DnsClient {
-                networks: vec![network_id(network)],
+                networks: vec![network_id(ip.octets()[1])],
                 has_own_servers: true,
                 ..DnsClient::default()
             }),
         )]);
-        Container { namespace, ip }
     }
 
     /// Returns the id of the daemon's process, if one runs in this node's namespace.

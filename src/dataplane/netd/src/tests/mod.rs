@@ -1,6 +1,7 @@
 //! Tests of the daemon and its client in network namespaces. They need root, `ip` and `nft`.
 
 mod fixture;
+mod late_start;
 
 use crate::connections::{self, BackendChange, Job};
 use crate::process::Process;
