@@ -64,6 +64,19 @@ fn new_cluster_has_three_voters_within_one_second() {
     }
 }
 
+#[test]
+fn write_reaches_every_node_within_one_second() {
+    let (mut cluster, ..) = BenchCluster::join(10, 1);
+
+    let times = cluster.measure_update_propagation(3);
+
+    // A median of zero means that the measurement has watched the previous version.
+    assert!(
+        times.quantile(0.5) > 0.0 && times.quantile(1.0) < 1.0,
+        "{times:?}"
+    );
+}
+
 /// A node has at most six neighbors, and a voter also has links to the four other voters.
 #[test]
 fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {

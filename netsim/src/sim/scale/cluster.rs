@@ -10,7 +10,7 @@ use crate::sim::plan::{Change, Conditions, Op, Plan, ServiceParams};
 use crate::sim::world::World;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::nodes::Liveness;
-use peer_model::record::{Key, Record};
+use peer_model::record::{Hlc, Key, Record};
 use peer_model::wire::codec;
 use std::collections::BTreeSet;
 
@@ -340,9 +340,9 @@ impl BenchCluster {
                 service: SERVICE.to_owned(),
                 change: Change::Image(format!("app:{}", n + 2)),
             };
-            self.run_operation(node, op);
 
             self.watch_service(node);
+            self.run_operation(node, op);
             self.run(10 * SECOND);
 
             if let Some(metrics) = &self.world.cluster.metrics {
@@ -358,7 +358,7 @@ impl BenchCluster {
         Durations::new(durations)
     }
 
-    /// Starts recording when each node receives the version of the service that `node` has now.
+    /// Starts recording when each node receives a later version of the service than `node` has.
     fn watch_service(&mut self, node: usize) {
         let World { ctx, cluster, .. } = &mut self.world;
         let key = Key::Service(ServiceId::from_name(cluster.id, SERVICE));
@@ -366,7 +366,8 @@ impl BenchCluster {
         let version = core.and_then(|core| core.inspect().store().index(&key));
 
         if let Some(metrics) = &mut cluster.metrics {
-            metrics.watch(&cluster.nodes, ctx.now, key, version.unwrap_or_default());
+            let next = Hlc(version.unwrap_or_default().0 + 1);
+            metrics.watch(&cluster.nodes, ctx.now, key, next);
         }
     }
 
