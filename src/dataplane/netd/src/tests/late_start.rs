@@ -23,7 +23,10 @@ fn start_late_server(node: &mut Node, sender: Ipv4Addr) -> Container {
     node.route_to_container(LATE);
 
     wait_until("the probes have sent the last request", || {
-        sh(&server.namespace, "nft list table arp deaf").contains("packets 3 ")
+        let table = sh(&server.namespace, "nft list table arp deaf");
+        let mut words = table.split_whitespace();
+        words.find(|word| *word == "packets");
+        words.next().unwrap().parse::<u32>().unwrap() >= 3
     });
     sh(&server.namespace, "nft delete table arp deaf");
     server
