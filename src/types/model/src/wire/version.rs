@@ -17,7 +17,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this build supports.
-    pub const CURRENT: Self = Self { min: 1, max: 6 };
+    pub const CURRENT: Self = Self { min: 1, max: 7 };
 
     /// Checks that this range reaches the cluster's minimum protocol version.
     pub fn check_minimum(self, required: u16) -> Result<(), OutdatedAgent> {
@@ -84,6 +84,12 @@ impl Feature {
     pub const BASE: Self = Self {
         name: "this change",
         since: 1,
+    };
+
+    /// Everything that this release adds to the previous one.
+    pub const LATEST: Self = Self {
+        name: "this change",
+        since: 7,
     };
 }
 
