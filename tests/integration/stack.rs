@@ -161,21 +161,13 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
 
     deploy(&cli, "st", "--detach", &writer("third"))
         .await
-        .expect_error("would run the same program on volume st_data as st_postgres");
+        .expect_error("no longer in the files: st_postgres");
 
     let label = "deploy: {labels: {peer.volume.shared: 'true'}}";
     let shared = format!("third: {{image: 'demo/greeter:1', volumes: ['data:/data'], {label}}}");
-    deploy(&cli, "st", "--detach", &[shared])
+    deploy(&cli, "st", "--detach --prune=false", &[shared])
         .await
         .expect_error("--prune, which removes the old service first and keeps the volume's data");
-
-    let other_path = [greeter("third", "volumes: ['data:/backup']")];
-    let kept = deploy(&cli, "st", "--detach", &other_path).await;
-    assert!(
-        kept.stderr
-            .contains("still uses volume st_data, which st_third needs"),
-        "{kept:?}"
-    );
     cli.demo.shutdown().await;
 }
 
@@ -249,7 +241,7 @@ async fn rollback_of_a_stack_does_not_repeat_completed_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_rename_reports_that_pruned_service_is_not_restored() {
+async fn failed_rename_names_the_rollback_that_restores_the_pruned_service() {
     let cli = CliHarness::start(PEER, 1).await;
     let volume = "volumes: ['data:/data']";
     deploy(&cli, "st", "--timeout 20s", &[greeter("web", volume)])
@@ -263,12 +255,15 @@ async fn failed_rename_reports_that_pruned_service_is_not_restored() {
 
     let stderr = &output.stderr;
     assert_eq!(stderr.matches("did not converge").count(), 1, "{stderr}");
-    assert!(stderr.contains("--prune has removed: st_web;"), "{stderr}");
+    assert!(
+        stderr.contains("the deploy has removed st_web:"),
+        "{stderr}"
+    );
     output.expect_error("hint: not rolled back: st_front (new);");
 
-    cli.try_run(0, "stack rollback st")
-        .await
-        .expect_error("no service was rolled back");
+    cli.run(0, "stack rollback st").await;
+    let names = cli.run(0, "stack services --format {{.Name}} st").await;
+    assert_eq!(names, "st_web\n");
     cli.demo.shutdown().await;
 }
 
@@ -281,17 +276,11 @@ async fn renamed_service_with_port_is_refused_before_any_change() {
         .await
         .expect_success();
 
-    let refused = deploy(&cli, "st", "--detach", &server("front")).await;
+    let refused = deploy(&cli, "st", "--detach --prune=false", &server("front")).await;
     assert!(refused.stdout.is_empty(), "{refused:?}");
     refused.expect_error(&format!(
         "Nothing was changed.\nerror: service st_front needs port {port}/tcp"
     ));
-
-    let diff = cli.try_run(0, "stack diff -c c.yml st").await;
-    assert!(
-        diff.stderr.contains("without --prune is refused"),
-        "{diff:?}"
-    );
     cli.demo.shutdown().await;
 }
 
@@ -515,7 +504,7 @@ async fn unsafe_change_is_refused_before_any_write() {
             format!("services: {{{other}, {misspelled}}}"),
             "peer.ports.80",
         ),
-        ("services: {}".to_owned(), "--prune would remove all"),
+        ("services: {}".to_owned(), "would remove all"),
     ] {
         cli.write_file("c.yml", &file);
 

@@ -931,7 +931,7 @@ async fn services_pinned_to_different_nodes_have_a_directory_each_but_no_volume(
     cli.demo.wait_for_running("st_a", 1).await;
     cli.demo.wait_for_running("st_b", 1).await;
 
-    // The same program in no stack is accepted too.
+    // A writer in no stack is accepted too.
     let create = "service create -d --name third --constraint node.hostname==node3 \
                   --mount type=bind,src=/srv/a,dst=/data demo/greeter:1";
     cli.run(0, create).await;
@@ -941,7 +941,7 @@ async fn services_pinned_to_different_nodes_have_a_directory_each_but_no_volume(
         "service update -d --constraint-rm node.hostname==node3 third",
     )
     .await
-    .expect_error("already runs the same program");
+    .expect_error("/srv/a has the data of stack st");
 
     // The other services do not affect it, and they may swap their nodes.
     cli.run(0, "stack rm st").await;

@@ -42,7 +42,7 @@ async fn change_that_the_cluster_cannot_apply_is_refused_by_the_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prune_keeps_the_services_of_disabled_profiles() {
+async fn deploy_removes_the_services_that_a_first_deploy_would_lack() {
     let cli = CliHarness::start(PEER, 1).await;
     let kept = [
         greeter("web", "", ""),
@@ -53,10 +53,12 @@ async fn prune_keeps_the_services_of_disabled_profiles() {
     cli.run(0, "deploy --profile debug").await;
 
     write_project(&cli, &kept);
-    cli.run(0, "deploy --prune").await;
+    let list = "stack services --format {{.Name}} st";
+    cli.run(0, "deploy --prune=false").await;
+    assert_eq!(cli.run(0, list).await, "st_debug\nst_old\nst_web\n");
 
-    let names = cli.run(0, "stack services --format {{.Name}} st").await;
-    assert_eq!(names, "st_debug\nst_web\n");
+    cli.run(0, "deploy").await;
+    assert_eq!(cli.run(0, list).await, "st_web\n");
     cli.demo.shutdown().await;
 }
 
@@ -87,11 +89,8 @@ async fn deploy_names_the_old_service_that_still_has_a_fixed_address() {
     cli.run(0, "deploy").await;
 
     write_project(&cli, &greeter("new", address, ""));
-    let output = cli.try_run(0, "deploy").await;
-
-    assert!(
-        output.stderr.contains("still uses address 10.99.0.2"),
-        "{output:?}"
-    );
+    cli.try_run(0, "deploy --prune=false")
+        .await
+        .expect_error("needs address 10.99.0.2 of st_old");
     cli.demo.shutdown().await;
 }

@@ -18,6 +18,7 @@ pub fn samples() -> Vec<(Key, Value)> {
         stack: "shop".into(),
         files: vec!["compose.yaml".into()],
         since: wall(2),
+        project: Default::default(),
     };
 
     vec![

@@ -346,7 +346,9 @@ impl RunChecker {
 fn is_selected_by_rollback(log: &LogChecker, index: u64, revision: RevisionId) -> bool {
     let mut written = log.records_at(index).filter(|record| record.seq == index);
     written.any(|record| match &record.value {
-        Some(Value::Release(release)) if matches!(release.cause, Cause::RollbackTo(_)) => {
+        Some(Value::Release(release))
+            if matches!(release.cause, Cause::RollbackTo(_)) || release.restores_services() =>
+        {
             let mut steps = release.steps.iter();
             steps.any(|step| step.state.revision() == Some(revision))
         }

@@ -6,7 +6,7 @@
 use super::ReadinessPorts;
 use peer_model::ids::{PublicId, ServiceId};
 use peer_model::secrets::{ResolvedFile, ResolvedNetwork};
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{EarlierVolumes, ServiceSpec};
 use peer_model::tasks::{Task, TaskStatus};
 use std::sync::Arc;
 
@@ -61,5 +61,7 @@ pub enum AnonymousVolumes {
         /// The paths from the task's status that [`Assignment::start_blocked`] and
         /// [`Assignment::volumes`] already cover. A container with another one does not start.
         known_paths: Vec<String>,
+        /// The data of the service's last task.
+        earlier: EarlierVolumes,
     },
 }

@@ -96,9 +96,10 @@ pub(super) fn build_container_config(
         context,
     };
 
-    // Name the spec's anonymous volumes. The list of the image's volumes is empty here, because the
-    // engine adds those.
-    plan.name_anonymous_volumes(&[]);
+    // Name the anonymous volumes of the spec and of the last task. The engine adds the image's.
+    if let AnonymousVolumes::Kept { earlier, .. } = &assignment.anonymous_volumes {
+        plan.name_anonymous_volumes(&earlier.inherited);
+    }
 
     expand_file_templates(&mut plan);
     plan

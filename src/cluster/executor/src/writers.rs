@@ -117,13 +117,24 @@ impl TaskMachine {
     /// Publishing that status causes a new assignment.
     pub(super) fn has_unknown_volumes(&self) -> bool {
         let assignment = self.assignment.as_ref();
-        let Some(AnonymousVolumes::Kept { known_paths }) =
+        let Some(AnonymousVolumes::Kept { known_paths, .. }) =
             assignment.map(|assignment| &assignment.anonymous_volumes)
         else {
             return false;
         };
         let mut paths = self.status.anonymous_volumes.iter();
         paths.any(|path| !known_paths.contains(path))
+    }
+
+    /// Returns why the created container must not start: a volume of its image would hide data.
+    pub(super) fn volume_conflict(&mut self, ctx: &TaskContext<'_>) -> Option<String> {
+        self.record_anonymous_volumes(ctx);
+
+        let assignment = self.assignment.as_ref()?;
+        let AnonymousVolumes::Kept { earlier, .. } = &assignment.anonymous_volumes else {
+            return None;
+        };
+        earlier.conflict(assignment.spec.as_ref()?, &self.status.anonymous_volumes)
     }
 
     /// Shows the wait for an earlier writer in the status and schedules the next check, or ends the

@@ -76,20 +76,11 @@ pub fn convert(
         allow_completions(&mut services, &enabled);
     }
 
-    let mut disabled_services = BTreeSet::new();
-    if context.dialect.has(Rule::KeepsDisabledServices) {
-        let disabled = defined
-            .map()?
-            .keys()
-            .filter(|name| enabled.get(name).is_none());
-        disabled_services.extend(disabled.map(|name| context.scoped(name)));
-    }
-
     Ok(Stack {
-        disabled_services,
         dialect: context.dialect,
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
+        image_volumes: BTreeMap::new(),
         services_with_build: BTreeSet::new(),
         networks,
         external_volumes: volumes::external_names(&volumes, &services),

@@ -54,8 +54,6 @@ pub enum Rule {
     /// Only the networks, volumes, secrets and configs of enabled services are read. A stack reads
     /// all, and creates unused secrets and configs too.
     ReadsOnlyUsedResources,
-    /// `--prune` keeps a service whose profile is not enabled. In a stack, it removes that service.
-    KeepsDisabledServices,
     /// `build` makes an image. A stack needs an `image`.
     BuildsImages,
     /// The nodes get the credentials of a private image. A stack needs `--with-registry-auth`.

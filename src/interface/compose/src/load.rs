@@ -34,6 +34,8 @@ pub struct Stack {
     pub name: String,
     /// The images to build, by name and tag. Only [`load_project`] returns any.
     pub builds: BTreeMap<String, Build>,
+    /// The paths that a built image declares as volumes, by its pinned name. A deploy adds them.
+    pub image_volumes: BTreeMap<String, BTreeSet<String>>,
     /// The short names of the services that have a `build`.
     pub services_with_build: BTreeSet<String>,
     /// Networks that at least one service uses.
@@ -46,9 +48,6 @@ pub struct Stack {
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
-    /// The full names of the services that a deploy leaves alone, because their profiles are not
-    /// enabled.
-    pub disabled_services: BTreeSet<String>,
     /// The folder of the first Compose file.
     pub dir: PathBuf,
     /// The names of the selected Compose files and variable files, relative to `dir`.

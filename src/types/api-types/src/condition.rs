@@ -292,8 +292,8 @@ string_enum! {
         /// A move, backup, export or import has taken more than `volumes::conditions::HOLD_GRACE`.
         /// It is an error if its agent has stopped. Severity: error or warning.
         VolumeHeld = "volume-held",
-        /// Two services run the same program on one volume, and neither has
-        /// `peer.volume.shared=true`. Severity: warning.
+        /// Services of two stacks write to one volume, and neither has `peer.volume.owner`.
+        /// Severity: warning.
         VolumeShared = "volume-shared",
         /// A node has not deleted its copy of a removed volume or image, because it is down, its
         /// engine refuses, or it has taken more than `deletion::conditions::DELETION_GRACE`.

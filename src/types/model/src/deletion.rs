@@ -7,6 +7,7 @@ use crate::ids::NodeId;
 use crate::record::{Hlc, Key, Value};
 use crate::time::WallTime;
 use crate::voter_set::Epoch;
+use peer_api_types::Project;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -40,7 +41,7 @@ impl Deletion {
 /// Data that outlives the services that use it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Data {
-    /// The volume with this name.
+    /// The volume or host directory with this name.
     Volume(String),
     /// The pushed image with this name and tag.
     Image(String),
@@ -57,6 +58,11 @@ pub struct Leftover {
     pub files: Vec<String>,
     /// When the service was removed.
     pub since: WallTime,
+    /// The project that has those files.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 7, if it is known.
+    #[serde(skip)]
+    pub project: Project,
 }
 
 impl Leftover {

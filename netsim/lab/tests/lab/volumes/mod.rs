@@ -374,7 +374,7 @@ pub fn check_one_writer(cluster: Cluster) {
     cluster.run(1, "peer node update --availability pause node2");
     cluster.run(1, &create("old"));
     cluster.wait_container(1, "old");
-    assert_refused(&cluster, &create("db"), "already runs the same program");
+    assert_refused(&cluster, &create("db"), "already writes to");
 
     cluster.run(1, &format!("peer service rm old && {}", create("db")));
     cluster.wait_container(1, "db");

@@ -65,7 +65,7 @@ pub fn unsettled_stack(state: State<'_>) -> Option<Violation> {
 
 fn last_started<'a>(state: State<'a>, stack: &str) -> Option<&'a Release> {
     let mut releases = state.releases(stack);
-    releases.rfind(|release| !release.steps.is_empty())
+    releases.rfind(|release| !release.steps.is_empty() || release.has_changed_services())
 }
 
 /// A release that has ended, and the state in which its outcome must be true.
@@ -100,8 +100,20 @@ impl<'a> Ending<'a> {
             .iter()
             .find_map(|step| match step.source {
                 SpecSource::Revision(revision) => self.undeployed(&step.name, self.spec(revision)),
-                SpecSource::Manifest(_) => Some("no client has submitted it".to_owned()),
+                SpecSource::Manifest(index) => match self.restored_spec(index) {
+                    Some(spec) => self.undeployed(&step.name, Some(&spec)),
+                    None => Some("no client has submitted it".to_owned()),
+                },
             })
+    }
+
+    /// Returns the spec with which an undo creates a removed service again.
+    fn restored_spec(&self, index: u32) -> Option<PlainSpec> {
+        let mut releases = self.ended.releases(&self.release.stack);
+        let source = releases.find(|it| Some(it.number) == self.release.files_of)?;
+
+        let intent = self.now.checker.intents.get(&source.id)?;
+        PlainSpec::submitted(intent.manifest.services.get(index as usize)?, intent)
     }
 
     fn undeployed(&self, name: &str, expected: Option<&PlainSpec>) -> Option<String> {

@@ -25,6 +25,7 @@ use peer_model::services::Service;
 use peer_model::spec::{AuthService, Protocol, RouteFile, ServiceSpec, SpecError};
 use peer_model::trust::grant::Grant;
 use peer_model::volumes::Bindings;
+use peer_model::volumes::names::directory_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Replaces the name of a foreign service in a message.
@@ -150,6 +151,8 @@ impl Territory {
 
         for leftover in store.leftovers() {
             let resource = match &leftover.data {
+                // Only an administrator has rights to a host directory.
+                Data::Volume(name) if directory_of(name).is_some() => continue,
                 Data::Volume(name) => {
                     self.declared_volumes.insert(name.clone());
                     Resource::Volume(name.clone())

@@ -7,6 +7,7 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::stacks::trial::Trial;
+use peer_api_types::Project;
 use peer_model::deletion::{Data, Leftover};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, Value};
@@ -204,6 +205,7 @@ impl Territory {
                     stack: stack.to_owned(),
                     files: Vec::new(),
                     since: now,
+                    project: Project::default(),
                 };
                 claims.push(leftover.into_change());
             }

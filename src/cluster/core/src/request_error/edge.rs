@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 pub enum EdgeError {
     /// Another service has a route for the same host and path.
     #[error(
-        "{field}: service '{service}' already has the route for {address}: remove it there first, \
-         or use another host or path"
+        "{field}: service '{service}' already has the route for {address}: use another host or \
+         path"
     )]
     RouteInUse {
         /// The JSON path of the route's label.

@@ -68,8 +68,8 @@ pub enum StackError {
     NoPreview(String),
     /// A rollback has nothing to do.
     #[error(
-        "no service was rolled back, because the last deploy only added services: to return to \
-         earlier services, deploy their files with --prune"
+        "no service was rolled back, because the stack has no earlier state to return to: deploy \
+         other files, or remove the stack with `peer stack rm`"
     )]
     OnlyAdded,
     /// A part of a manifest is missing or cannot be read.

@@ -205,6 +205,22 @@ pub(crate) fn update(
     }))
 }
 
+/// Validates the replacement of a secret's or config's labels.
+pub(crate) fn relabel(
+    stored: &Object,
+    labels: peer_api_types::StringMap,
+    store: &Store,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let spec = peer_api_types::ObjectSpec {
+        labels: Some(labels),
+        ..serde_json::from_str(&stored.spec_json).unwrap_or_default()
+    };
+
+    let spec_json = serde_json::json!(spec).to_string();
+    update(stored.kind, stored.id, None, spec_json, store, now)
+}
+
 /// Defines the removal of an object. If `created` is given, the object must have that creation
 /// time, so that the request does not remove a later object of the same name.
 pub fn define_remove(

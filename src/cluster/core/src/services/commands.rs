@@ -50,9 +50,10 @@ use crate::ports::private::absent_nodes_warning;
 use crate::ports::restrictions::Exposure;
 use crate::trust::sealing::RevisionSealer;
 use crate::volumes::commands::bind_existing;
+use crate::volumes::owners::Owners;
 use crate::volumes::spec_changes::check_data;
 use crate::volumes::standby;
-use crate::volumes::writers::check_writers;
+use crate::volumes::writers::{Companions, check_writers};
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -145,6 +146,7 @@ pub struct ServiceValidator<'a> {
     pub(super) nodes: BTreeMap<NodeId, NodeInfo>,
     /// False after [`Self::skip_hooks`].
     pub(crate) runs_hooks: bool,
+    companions: Companions,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
@@ -176,6 +178,23 @@ impl<'a> ServiceValidator<'a> {
             keyring: keys.keyring(),
             nodes,
             runs_hooks: true,
+            companions: Companions::None,
+        }
+    }
+
+    /// Like [`Self::new`], for a write of a release.
+    pub fn for_release(cluster: &'a mut ClusterState) -> Self {
+        Self {
+            companions: Companions::OwnStack,
+            ..Self::new(cluster)
+        }
+    }
+
+    pub(super) fn owners(&self) -> Owners<'_> {
+        Owners {
+            store: self.store,
+            specs: self.specs,
+            nodes: &self.nodes,
         }
     }
 
@@ -206,14 +225,7 @@ impl<'a> ServiceValidator<'a> {
         }
         self.check_references(&spec, None, None)?;
         rules::check_new_name(&spec, self.store, self.specs)?;
-        warnings.extend(check_writers(
-            &spec,
-            None,
-            self.store,
-            self.specs,
-            self.keyring,
-            &self.nodes,
-        )?);
+        check_writers(&spec, None, self.companions, self.owners())?;
         check_data(&spec, None, self.store, self.specs)?;
         standby::nodes::check_label(&spec, None, None, self.store, &self.nodes)?;
         warnings.extend(certificate_warnings(

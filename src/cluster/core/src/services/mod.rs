@@ -2,6 +2,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
+pub(crate) mod guards;
 pub(crate) mod migration;
 pub(crate) mod progress;
 pub(crate) mod queries;

@@ -7,6 +7,7 @@
 //! target of a rollback. [`super::commands`] defines *revision*, *stable*, *hook* and *dynamic*.
 
 use super::commands::{ServiceValidator, queue_subject, stable_revision, write_service};
+use super::guards::kept_guards;
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::AuditDraft;
 use crate::command::definition::{Definition, ReplyKind};
@@ -17,7 +18,9 @@ use crate::io::{RequestError, RunError, Warning};
 use crate::jobs::commands::schedule_changes;
 use crate::permissions::Subject;
 use crate::ports::published::dynamic_ports;
-use crate::volumes::writers::check_writers;
+use crate::volumes::hidden::SpecChange;
+use crate::volumes::spec_changes::MOUNTS_FIELD;
+use crate::volumes::writers::{Companions, check_writers};
 use peer_model::audit::Actor;
 use peer_model::ids::ServiceId;
 use peer_model::record::{Hlc, RevisionId};
@@ -170,14 +173,8 @@ impl<'a> ServiceValidator<'a> {
 
         self.check_references(spec, old_spec, None)?;
         crate::deletion::check_mounts(spec, Some(old), self.store)?;
-        check_writers(
-            spec,
-            old_spec,
-            self.store,
-            self.specs,
-            self.keyring,
-            &self.nodes,
-        )?;
+        check_writers(spec, old_spec, Companions::OwnStack, self.owners())?;
+        self.check_nothing_lost(old, spec)?;
 
         // A dynamic port prefers the number that it had in `target` to the one that it has now.
         let mut own_ports = dynamic_ports(&spec.ports, &self.specs.ports_of(old, target));
@@ -199,6 +196,32 @@ impl<'a> ServiceValidator<'a> {
             runs,
             warnings,
         })
+    }
+
+    /// Fails if the return to `earlier` would widen access, or replace data.
+    fn check_nothing_lost(
+        &self,
+        service: &Service,
+        earlier: &ServiceSpec,
+    ) -> Result<(), RequestError> {
+        if let Some(guard) = kept_guards(service, earlier, self.store, self.specs).first() {
+            let reason = format!(
+                "a rollback would open {} to more clients: use `peer service update`, or `peer \
+                 stack rollback`, which keeps the restriction",
+                guard.subject
+            );
+            return Err(RequestError::invalid_field("Labels", reason));
+        }
+
+        let change = SpecChange::new(Some(service), earlier, self.store, self.specs);
+        if let Some(hidden) = change.replaced_data() {
+            let reason = format!(
+                "a rollback would replace the data of {} at {}: use `peer service update`",
+                hidden.data, hidden.path
+            );
+            return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
+        }
+        Ok(())
     }
 
     /// Returns the spec of `revision`, if the service can return to that revision.

@@ -6,12 +6,15 @@
 //! hook* is a command that must succeed before the revision's tasks start.
 
 use super::draft::Draft;
-use super::order::{Obstacles, Transition, describe_port, fixed_ports};
+use super::order::{Transition, describe_port, fixed_ports};
+use super::writer::{has_run_on_volume, may_upgrade_data};
 use super::{Deployed, Refusal};
-use crate::cluster::{ClusterState, StoreExt};
-use crate::io::{Warning, WarningCode};
+use crate::cluster::ClusterState;
+use crate::services::guards::needed_routes;
+use crate::volumes::hidden;
 use peer_model::ids::ServiceId;
-use peer_model::spec::{PRE_START_LABEL, PublishMode, SHARED_LABEL, ServiceSpec, SpecError};
+use peer_model::networks::fixed_addresses;
+use peer_model::spec::{PRE_START_LABEL, PublishMode, ServiceSpec};
 use peer_model::stacks::{Outcome, Phase, Release};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,22 +133,106 @@ fn has_passed_hook(name: &str, release: &Release, cluster: &ClusterState) -> boo
     blocked.iter().all(|entry| entry.revision != revision)
 }
 
-/// Fails if the new service `new` is an `obsolete` one under another name, and would start without
-/// its data.
+/// Fails if a new service could be an `obsolete` one under another name, and would start without its
+/// data.
 pub fn check_renaming(
-    new: &ServiceSpec,
+    transitions: &[Transition<'_>],
     obsolete: &[&ServiceSpec],
     store: &Store,
-) -> Result<(), SpecError> {
-    let hostname_of = |volume: &str| {
-        let binding = store.volume(volume);
-        binding.map_or_else(String::new, |binding| store.hostname(binding.node))
-    };
+) -> Result<(), Refusal> {
+    let kept = Vec::from_iter(transitions.iter().map(|it| it.new));
+    let added = transitions.iter().filter(|it| it.old.is_none());
+    let added = Vec::from_iter(added.map(|it| it.new));
 
     for removed in obsolete {
-        new.check_renaming(removed, store, &hostname_of)?;
+        hidden::check_renaming(removed, &added, &kept, store)
+            .map_err(|reason| Refusal::of_stack(reason, ""))?;
     }
     Ok(())
+}
+
+/// Fails if data would pass from one service of the files to another one. The new writer could start
+/// while the old one still runs.
+pub fn check_handovers(transitions: &[Transition<'_>]) -> Result<(), Refusal> {
+    for giver in transitions {
+        let Some(old) = giver.old.filter(|old| !hidden::is_stopped(old)) else {
+            continue;
+        };
+        if old.shares_volumes() || old.task.container.mounts == giver.new.task.container.mounts {
+            continue;
+        }
+
+        for taker in transitions.iter().filter(|it| it.new.name != old.name) {
+            if let Some(data) = taker.joins_data_of(old)
+                && taker.new.common_data(giver.new).is_none()
+            {
+                let giver = &old.name;
+                return Err(Refusal::of_stack(
+                    format!(
+                        "{} would write to {data} before {giver} has stopped",
+                        taker.new.name
+                    ),
+                    format!("first run `peer service scale {giver}=0`"),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a rollback would create a service again on data that one of the `removed` services may
+/// have upgraded since.
+pub fn check_no_downgrade(
+    transitions: &[Transition<'_>],
+    removed: &[&ServiceSpec],
+    cluster: &ClusterState,
+) -> Result<(), Refusal> {
+    for successor in removed {
+        let Some(Deployed { service, .. }) = Deployed::find(&successor.name, cluster) else {
+            continue;
+        };
+
+        for transition in transitions {
+            if let Some(data) = transition.joins_data_of(successor)
+                && may_upgrade_data(transition.new, successor)
+                && has_run_on_volume(service, cluster)
+            {
+                let reason = format!(
+                    "service {} cannot return, because {} may have upgraded the data in {data}",
+                    transition.new.name, successor.name
+                );
+                let hint = "to return to it anyway, deploy the earlier files";
+                return Err(Refusal::of_stack(reason, hint));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns why a rollback must leave the service `name`, although the earlier files lack it. `files`
+/// has the services of those files.
+pub fn reason_to_leave(
+    name: &str,
+    files: &[Transition<'_>],
+    cluster: &ClusterState,
+) -> Option<String> {
+    let ClusterState { store, specs, .. } = cluster;
+    let service = Deployed::find(name, cluster)?.service;
+
+    // A returning route takes over the restrictions for its own address.
+    let mut returning = Vec::from_iter(files.iter().flat_map(|it| it.new.routes.iter().cloned()));
+    let own = specs.routes(service);
+    returning.retain(|route| own.iter().any(|it| it.address() == route.address()));
+    if let Some(guard) = needed_routes(service, &returning, store, specs).first() {
+        return Some(format!("it restricts {}", guard.subject));
+    }
+
+    let mut routes = specs.all_routes(store);
+    let (_, route) = routes.find(|(other, route)| {
+        let auth = route.rules.forward_auth.as_ref();
+        other.id != service.id && auth.is_some_and(|auth| auth.service == name)
+    })?;
+    Some(format!("it approves the requests for {}", route.address()))
 }
 
 /// Fails if the release cannot work while the `obsolete` services remain.
@@ -153,8 +240,8 @@ pub fn check_kept_services(
     transitions: &[Transition<'_>],
     obsolete: &[&ServiceSpec],
 ) -> Result<(), Refusal> {
-    for transition in transitions.iter().filter(|it| it.old.is_none()) {
-        check_renamed_writer(transition.new, obsolete)?;
+    for transition in transitions {
+        check_obsolete_writers(transition, obsolete)?;
     }
 
     let mut owners = BTreeMap::new();
@@ -181,24 +268,17 @@ pub fn check_kept_services(
     Ok(())
 }
 
-/// Fails if a renamed service would run beside the old one on its volume.
-fn check_renamed_writer(new: &ServiceSpec, obsolete: &[&ServiceSpec]) -> Result<(), Refusal> {
-    if obsolete.is_empty() || new.task.container.mounts.is_empty() {
-        return Ok(());
-    }
-
-    // `SHARED_LABEL` on either service permits two writers, so `second_writer` would find nothing.
-    // The new service's label is ignored: files that lack the old service cannot mean that both
-    // should run. The old service's label still applies.
-    let mut new = new.clone();
-    new.labels.remove(SHARED_LABEL);
-
-    for old in obsolete {
-        if let Some(writer) = new.second_writer(old).filter(|it| it.is_same_program) {
+/// Fails if a service would start to write beside one that has left the files. Only the label of
+/// that one allows it, because files that lack a service cannot mean that it should run.
+fn check_obsolete_writers(
+    transition: &Transition<'_>,
+    obsolete: &[&ServiceSpec],
+) -> Result<(), Refusal> {
+    for old in obsolete.iter().filter(|old| !old.shares_volumes()) {
+        if let Some(data) = transition.joins_data_of(old) {
             let reason = format!(
-                "service {} would run the same program on volume {} as {}, which is no longer in \
-                 the files, and that can corrupt the data",
-                new.name, writer.volume, old.name
+                "service {} would write to {data} beside {}, which is no longer in the files",
+                transition.new.name, old.name
             );
             let hint = "deploy with --prune, which removes the old service first and keeps the \
                         volume's data";
@@ -208,34 +288,15 @@ fn check_renamed_writer(new: &ServiceSpec, obsolete: &[&ServiceSpec]) -> Result<
     Ok(())
 }
 
-/// Returns a warning for each `obsolete` service that remains, although it is in the way.
-pub fn kept_service_warnings(
-    transitions: &[Transition<'_>],
-    obsolete: &[&ServiceSpec],
-) -> Vec<Warning> {
-    let obstacles = Obstacles::new(obsolete);
-
-    let mut warnings = Vec::new();
-    for Transition { new, .. } in transitions {
-        for (owner, resource) in obstacles.resources_of(new) {
-            let message = format!(
-                "service {owner} is no longer in the files, but still uses {resource}, which {} \
-                 needs: deploy with --prune to remove it first",
-                new.name
-            );
-            warnings.push(Warning::new(WarningCode::General, message));
-        }
-    }
-    warnings
-}
-
-/// Describes the ports and routes that a spec has on all nodes, such as `port 80/tcp`.
+/// Describes the ports, addresses and routes that a spec has on all nodes, such as `port 80/tcp`.
 fn ingress_addresses(spec: &ServiceSpec) -> Vec<String> {
     let ports = fixed_ports(spec).filter(|port| port.mode != PublishMode::Host);
+    let addresses = fixed_addresses(&spec.labels).into_iter();
     let routes = spec.routes.iter();
 
     ports
         .map(describe_port)
+        .chain(addresses.map(|address| format!("address {address}")))
         .chain(routes.map(|route| format!("route {}", route.address())))
         .collect()
 }

@@ -5,7 +5,7 @@ use super::draft::Draft;
 use super::history::{self, History};
 use super::storage::{self, stack_record};
 use super::trial::Trial;
-use super::{Deployed, checks, plan, removal, undo};
+use super::{Deployed, checks, plan, project, removal, undo};
 use crate::cluster::StoreExt;
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::printable;
@@ -224,6 +224,9 @@ impl Accepted {
                 ttl,
             } => {
                 accepted.set_files(provenance, *is_forced, cluster)?;
+                if !is_forced {
+                    project::check_same(name, &draft.manifest.project, cluster)?;
+                }
                 accepted.set_lifetime(*ttl, draft, cluster, now.wall)?;
             }
             Basis::Variables { files_of, values } => {
@@ -343,7 +346,7 @@ impl Accepted {
 
     /// Makes the release use the files of `source`. The leader has checked only their result, so an
     /// administrator's release of another client's files has no more rights than that client.
-    fn adopt_files(&mut self, source: &Release) {
+    pub fn adopt_files(&mut self, source: &Release) {
         self.release.provenance = source.provenance.clone();
         if self.release.grant.is_none() {
             self.release.grant = source.grant.clone();

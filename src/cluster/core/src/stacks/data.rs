@@ -6,7 +6,7 @@
 //! to the stack `shop` or to `shop_x`.
 
 use super::history::History;
-use super::{Deployed, stack_of};
+use super::{Deployed, project, stack_of};
 use crate::cluster::{Changes, ClusterState};
 use crate::deletion::commands::{Selection, check_not_copied, mounting_services};
 use crate::deletion::pending;
@@ -21,11 +21,11 @@ use peer_model::images::pushed::content::is_content_image;
 use peer_model::images::pushed::{PushedImage, normalize_name};
 use peer_model::record::Key;
 use peer_model::services::Service;
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{OWNER_LABEL, ServiceSpec};
 use peer_model::stacks::{BUILT_LABEL, RELEASES_SINCE};
 use peer_model::time::WallTime;
 use peer_model::volumes::Bindings;
-use peer_model::volumes::names::is_anonymous_volume;
+use peer_model::volumes::names::{directory_of, is_anonymous_volume};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +36,9 @@ struct Inventory {
     /// The volumes that the current specs mount, but do not declare. The stack may have declared
     /// them earlier.
     external: BTreeSet<Data>,
+    /// The bound host directories with data of the services. The stack owns them, but never deletes
+    /// them.
+    directories: BTreeSet<Data>,
 }
 
 impl Inventory {
@@ -61,6 +64,7 @@ impl Inventory {
             for spec in stored_specs(service, cluster) {
                 volumes.extend(spec.volumes_of_stack(stack, id, store));
                 built.extend(built_images(spec));
+                inventory.directories.extend(own_directories(spec, store));
             }
             inventory.own.extend(volumes.into_iter().map(Data::Volume));
         }
@@ -82,6 +86,20 @@ impl Inventory {
         inventory.own = &inventory.own - &inventory.external;
         inventory
     }
+}
+
+/// Returns the bound host directories in which a service stores data, unless it may be their guest.
+fn own_directories(spec: &ServiceSpec, store: &Store) -> Vec<Data> {
+    if spec.labels.contains_key(OWNER_LABEL) {
+        return Vec::new();
+    }
+
+    let claims = spec.sample_volume_claims().into_iter();
+    claims
+        .filter(|claim| claim.binds() && directory_of(&claim.name).is_some())
+        .filter(|claim| store.is_bound(&claim.name))
+        .map(|claim| Data::Volume(claim.name))
+        .collect()
 }
 
 /// Iterates over the specs of a service's revisions.
@@ -134,8 +152,11 @@ pub(super) fn leftovers(
     let release = History::of(stack, &cluster.store).in_force();
     let files = release.map_or(&[][..], |release| &release.provenance.files);
 
+    let project = project::of_stack(stack, cluster);
+
     let mut changes = Changes::new();
-    for data in inventory.own {
+    let external = &inventory.external - &inventory.directories;
+    for data in inventory.own.into_iter().chain(inventory.directories) {
         if owner_of(&data).is_none_or(|owner| owner == stack) {
             let stack = stack.to_owned();
             changes.push(
@@ -144,12 +165,13 @@ pub(super) fn leftovers(
                     stack,
                     files: files.to_vec(),
                     since: now,
+                    project: project.clone(),
                 }
                 .into_change(),
             );
         }
     }
-    for data in inventory.external {
+    for data in external {
         if owner_of(&data) == Some(stack) {
             changes.push((Key::Leftover(data), None));
         }
@@ -211,11 +233,15 @@ impl StackData {
 fn all_data(stack: &str, cluster: &ClusterState, now: WallTime) -> BTreeSet<Data> {
     let store = &cluster.store;
     let services = Deployed::in_stack(stack, cluster);
-    let Inventory { mut own, external } = Inventory::of(stack, &services, cluster, now);
+    let Inventory {
+        mut own, external, ..
+    } = Inventory::of(stack, &services, cluster, now);
 
     for leftover in store.leftovers().filter(|it| it.stack == stack) {
         let is_own = match &leftover.data {
-            Data::Volume(_) => !external.contains(&leftover.data),
+            Data::Volume(name) => {
+                directory_of(name).is_none() && !external.contains(&leftover.data)
+            }
             // A later push has given the name to another image.
             Data::Image(name) => store
                 .pushed_image(name)

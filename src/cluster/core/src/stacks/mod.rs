@@ -12,6 +12,7 @@
 //! | `data` | Which volumes and pushed images belong to a stack |
 //! | `history` | Which release is running, and which one has the stack's current files |
 //! | [`plan`], `checks`, `order` | The validation of a release, and the order of its services |
+//! | `project`, `notes` | Which files may deploy a stack, and the plan's lines about data |
 //! | `trial`, `writer` | The changes of a release, both for its validation and for real |
 //! | `controller`, `runner` | The progress of the running releases |
 //! | `queries`, `conditions` | The state that clients read |
@@ -33,8 +34,10 @@ pub(crate) mod controller;
 mod data;
 pub mod draft;
 mod history;
+mod notes;
 mod order;
 pub mod plan;
+mod project;
 mod queries;
 mod removal;
 mod runner;

@@ -17,7 +17,9 @@
 use peer_model::https::host::HostName;
 use peer_model::https::url_path::strip_path_prefix;
 use peer_model::networks::fixed_addresses;
-use peer_model::spec::{Mode, MountKind, Protocol, PublishedPort, Route, RouteAction, ServiceSpec};
+use peer_model::spec::{
+    Mode, MountedData, Protocol, PublishedPort, Route, RouteAction, ServiceSpec,
+};
 use peer_model::stacks::{SpecSource, Step};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +31,15 @@ pub struct Transition<'a> {
     pub old: Option<&'a ServiceSpec>,
     pub new: &'a ServiceSpec,
     pub dependencies: BTreeSet<usize>,
+}
+
+impl Transition<'_> {
+    /// Returns data of `other` to which the new spec writes, unless the old one has done so too.
+    pub fn joins_data_of(&self, other: &ServiceSpec) -> Option<MountedData> {
+        let data = self.new.common_data(other)?;
+        let was_common = self.old.is_some_and(|old| old.common_data(other).is_some());
+        (!was_common).then_some(data)
+    }
 }
 
 /// The relations of one service to the others.
@@ -62,7 +73,7 @@ pub fn steps(transitions: &[Transition<'_>], pruned: &[&ServiceSpec]) -> Vec<Ste
 
         let mut step = Step::new(transition.new.name.clone(), transition.source);
         step.after = earlier(&(&related.predecessors | &related.takers));
-        step.displaces = obstacles.in_way_of(transition.new);
+        step.displaces = obstacles.in_way_of(transition);
 
         // Normally, this service keeps its routes until their takers have a ready task. It does not
         // wait if one of its own givers comes earlier, as when services swap routes: that giver's
@@ -261,9 +272,9 @@ impl Waits {
     }
 }
 
-/// The obsolete services, indexed by the ports, addresses, volumes and redirects with which they
-/// could block another service. The values of the maps are positions in `specs`.
-pub struct Obstacles<'a> {
+/// The obsolete services, indexed by the ports, addresses and redirects with which they could block
+/// another service. The values of the maps are positions in `specs`.
+struct Obstacles<'a> {
     specs: &'a [&'a ServiceSpec],
     resources: BTreeMap<String, Vec<usize>>,
     redirects: Redirects<'a>,
@@ -271,7 +282,7 @@ pub struct Obstacles<'a> {
 
 impl<'a> Obstacles<'a> {
     /// Indexes the obsolete services.
-    pub fn new(specs: &'a [&'a ServiceSpec]) -> Self {
+    fn new(specs: &'a [&'a ServiceSpec]) -> Self {
         let mut resources: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         let mut redirects = Redirects::default();
 
@@ -291,26 +302,22 @@ impl<'a> Obstacles<'a> {
         }
     }
 
-    /// Maps the name of each obsolete service to a port, address or volume that `new` needs too.
-    pub fn resources_of(&self, new: &ServiceSpec) -> BTreeMap<&'a str, String> {
-        let mut shared = BTreeMap::new();
-        if self.resources.is_empty() {
-            return shared;
-        }
+    /// Returns the services that must be removed before a service is written. One that only hands
+    /// over a route is not among them, and serves it until the end of the release.
+    fn in_way_of(&self, transition: &Transition<'a>) -> Vec<String> {
+        let new = transition.new;
+        let mut names = BTreeSet::new();
 
         for resource in exclusive_resources(new) {
-            for &owner in self.resources.get(&resource).into_iter().flatten() {
-                let name = self.specs[owner].name.as_str();
-                shared.entry(name).or_insert_with(|| resource.clone());
+            let owners = self.resources.get(&resource).into_iter().flatten();
+            names.extend(owners.map(|owner| self.specs[*owner].name.as_str()));
+        }
+
+        for spec in self.specs {
+            if transition.joins_data_of(spec).is_some() {
+                names.insert(spec.name.as_str());
             }
         }
-        shared
-    }
-
-    /// Returns the services that must be removed before `new` is written. One that only hands over
-    /// a route is not among them, and serves it until the end of the release.
-    fn in_way_of(&self, new: &'a ServiceSpec) -> Vec<String> {
-        let mut names = BTreeSet::from_iter(self.resources_of(new).into_keys());
 
         for route in &new.routes {
             let owners = self.redirects.opposite_of(route).into_iter();
@@ -325,24 +332,15 @@ fn hands_over_resource(giver: &Transition<'_>, taker: &ServiceSpec) -> bool {
     let Some(old) = giver.old else { return false };
 
     let given_up = &exclusive_resources(old) - &exclusive_resources(giver.new);
-    !given_up.is_disjoint(&exclusive_resources(taker))
+    let gives_up_data = old.common_data(taker).is_some() && giver.new.common_data(taker).is_none();
+    gives_up_data || !given_up.is_disjoint(&exclusive_resources(taker))
 }
 
-/// Describes the published ports and fixed addresses of a spec, and the named volumes that it
-/// writes to.
+/// Describes the published ports and fixed addresses of a spec.
 fn exclusive_resources(spec: &ServiceSpec) -> BTreeSet<String> {
     let mut resources = BTreeSet::from_iter(fixed_ports(spec).map(describe_port));
     for address in fixed_addresses(&spec.labels) {
         resources.insert(format!("address {address}"));
-    }
-
-    for mount in &spec.task.container.mounts {
-        if mount.kind == MountKind::Volume
-            && !mount.read_only
-            && let Some(name) = mount.source.as_ref().filter(|name| !name.is_empty())
-        {
-            resources.insert(format!("volume {name}"));
-        }
     }
     resources
 }

@@ -19,7 +19,7 @@ use super::draft::Draft;
 use super::order::{self, Transition};
 use super::trial::Trial;
 use super::writer::Writer;
-use super::{Deployed, Refusal, checks};
+use super::{Deployed, Refusal, checks, notes};
 use crate::Core;
 use crate::cluster::ClusterState;
 use crate::images::commands::images_of;
@@ -28,11 +28,12 @@ use peer_api_types::{ChangeAction, ManifestService, PlanWarning, PlannedChange, 
 use peer_model::audit::Actor;
 use peer_model::images::ImageRef;
 use peer_model::spec::{STACK_LABEL, ServiceSpec, parse_without_files};
-use peer_model::stacks::{Phase, Release, SpecSource, Submission};
+use peer_model::stacks::{Cause, Phase, Release, SpecSource, Submission};
 use peer_model::time::Now;
 use peer_model::trust::grant::Grant;
 use peer_model::wire::codec;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The size that a release's record may reach. It shares each entry with a service's records.
 const MAX_RECORD_BYTES: usize = 700 * 1024;
@@ -42,7 +43,7 @@ const MAX_REFUSALS: usize = 20;
 /// What a release would do if it started now.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The changes. They include the removal of each service that the files lack.
+    /// The changes.
     pub changes: Vec<PlannedChange>,
     /// Lines about the decisions that the files do not show.
     pub notes: Vec<String>,
@@ -50,8 +51,6 @@ pub struct Plan {
     pub warnings: Vec<PlanWarning>,
     /// Why the release is invalid.
     pub refusals: Vec<Refusal>,
-    /// Why the release is invalid only because it does not prune.
-    pub needs_prune: Option<Refusal>,
 }
 
 impl Plan {
@@ -100,7 +99,7 @@ pub(super) fn start(
     let mut plan = Plan::default();
     let started = try_release(release, draft, &mut plan, cluster, now);
 
-    match plan.refusals.into_iter().chain(plan.needs_prune).next() {
+    match plan.refusals.into_iter().next() {
         Some(refusal) => Err(refusal),
         None => Ok(started),
     }
@@ -118,12 +117,12 @@ fn try_release(
     let mut started = release.clone();
     started.phase = Phase::Running;
 
-    // An undo has no manifest, and already has its steps.
-    if draft.manifest.services.is_empty() && !release.steps.is_empty() {
-        order_revisions(&mut started, cluster);
-    } else if let Err(refusal) = order_manifest(&mut started, draft, plan, cluster) {
-        plan.refusals.push(refusal);
-    }
+    let ordered = match release.cause {
+        // An undo already has its steps.
+        Cause::Undo(_) => order_undo(&mut started, draft, cluster),
+        _ => order_manifest(&mut started, draft, plan, cluster),
+    };
+    plan.refusals.extend(ordered.err());
     if !plan.refusals.is_empty() {
         return started;
     }
@@ -143,7 +142,12 @@ fn try_release(
         let error = RequestError::RecordTooLarge { bytes };
         plan.refusals.push(error.into());
     }
-    plan.notes = finished.notes;
+
+    // A rollback reports what it must leave before it changes anything.
+    if release.cause.is_rollback() {
+        started.notes.clone_from(&finished.notes);
+    }
+    plan.notes.splice(..0, finished.notes);
     started
 }
 
@@ -166,22 +170,61 @@ fn write_everything(writer: &mut Writer<'_>) -> Vec<Refusal> {
 }
 
 /// Sorts the steps of a release that returns services to their earlier revisions.
-fn order_revisions(release: &mut Release, cluster: &ClusterState) {
-    let mut transitions = Vec::new();
+fn order_undo(release: &mut Release, draft: &Draft, cluster: &ClusterState) -> Result<(), Refusal> {
+    let mut specs = Vec::new();
     for step in &release.steps {
-        if let SpecSource::Revision(revision) = step.source
-            && let Some(new) = cluster.specs.get(revision)
-        {
-            transitions.push(Transition {
-                source: step.source,
-                old: Deployed::find(&step.name, cluster).map(|deployed| deployed.spec),
-                new,
-                dependencies: BTreeSet::new(),
-            });
+        let spec = match step.source {
+            SpecSource::Revision(revision) => cluster.specs.get(revision).cloned(),
+            SpecSource::Manifest(index) => {
+                let service = &draft.manifest.services[index as usize];
+                let parsed = parse_without_files(service.spec.clone());
+                Some(Arc::new(parsed.map_err(RequestError::from)?))
+            }
+        };
+        specs.extend(spec.map(|spec| (step.source, spec)));
+    }
+
+    let transitions = Vec::from_iter(specs.iter().map(|(source, new)| Transition {
+        source: *source,
+        old: Deployed::find(&new.name, cluster).map(|deployed| deployed.spec),
+        new,
+        dependencies: BTreeSet::new(),
+    }));
+
+    let added = release.to_prune.iter();
+    let added = added.filter_map(|name| Deployed::find(name, cluster));
+    let added = Vec::from_iter(added.map(|deployed| deployed.spec));
+    let pruned = prunable_in_rollback(release, added, &transitions, cluster)?;
+
+    set_steps(release, &transitions, &pruned);
+    Ok(())
+}
+
+/// Returns those of the `obsolete` services that a rollback removes, and adds a note for each other.
+fn prunable_in_rollback<'a>(
+    release: &mut Release,
+    obsolete: Vec<&'a ServiceSpec>,
+    transitions: &[Transition<'_>],
+    cluster: &ClusterState,
+) -> Result<Vec<&'a ServiceSpec>, Refusal> {
+    let mut pruned = Vec::new();
+    for spec in obsolete {
+        let name = &spec.name;
+        match checks::reason_to_leave(name, transitions, cluster) {
+            Some(reason) => release.add_note(format!(
+                "the rollback leaves service {name} running, because {reason}"
+            )),
+            None => pruned.push(spec),
         }
     }
 
-    release.steps = order::steps(&transitions, &[]);
+    checks::check_no_downgrade(transitions, &pruned, cluster)?;
+    Ok(pruned)
+}
+
+fn set_steps(release: &mut Release, transitions: &[Transition<'_>], pruned: &[&ServiceSpec]) {
+    release.steps = order::steps(transitions, pruned);
+    release.to_prune = pruned.iter().map(|spec| spec.name.clone()).collect();
 }
 
 /// Gives a release its steps and the services to prune, and makes the checks that need all services.
@@ -202,34 +245,29 @@ fn order_manifest(
     checks::check_auth_services(&transitions, release, cluster)?;
 
     let obsolete = obsolete_services(release, draft, cluster);
-    for (service, transition) in services.iter().zip(&transitions) {
-        if transition.old.is_none() {
-            checks::check_renaming(transition.new, &obsolete, &cluster.store)
-                .map_err(|error| Refusal::of_part(service_part(service), error))?;
-        }
+    if release.cause == Cause::Deploy {
+        checks::check_renaming(&transitions, &obsolete, &cluster.store)?;
+        checks::check_handovers(&transitions)?;
+        plan.notes = notes::about_data(release, services, &transitions, cluster);
     }
 
-    let prunes = release.options.prunes;
-    if prunes && services.is_empty() && !obsolete.is_empty() {
-        let reason = "the files define no services, so --prune would remove all of them";
+    let pruned = if !release.options.prunes {
+        checks::check_kept_services(&transitions, &obsolete)?;
+        Vec::new()
+    } else if services.is_empty() && !obsolete.is_empty() {
+        let reason = "the files define no services, so the deploy would remove all of them";
         let hint = format!("to remove the stack, run: peer stack rm {}", release.stack);
         return Err(Refusal::of_stack(reason.to_owned(), hint));
-    }
-    if !prunes {
-        plan.needs_prune = checks::check_kept_services(&transitions, &obsolete).err();
-        // The empty part stands for the whole stack.
-        plan.warn("", checks::kept_service_warnings(&transitions, &obsolete));
-    }
+    } else if release.cause.is_rollback() {
+        prunable_in_rollback(release, obsolete, &transitions, cluster)?
+    } else {
+        obsolete
+    };
 
-    // A plan that needs to prune shows what would happen if it did.
-    let removes_obsolete = prunes || plan.needs_prune.is_some();
-    let pruned = if removes_obsolete { &obsolete[..] } else { &[] };
-
-    release.steps = order::steps(&transitions, pruned);
-    release.to_prune = pruned.iter().map(|spec| spec.name.clone()).collect();
+    set_steps(release, &transitions, &pruned);
     release.images = pinned_images(&specs);
 
-    for spec in obsolete {
+    for spec in pruned {
         plan.changes.push(PlannedChange {
             action: ChangeAction::Remove,
             kind: ResourceKind::Service,

@@ -18,7 +18,7 @@ use peer_model::ids::ObjectId;
 use peer_model::record::Key;
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::STACK_LABEL;
-use peer_model::stacks::Stack;
+use peer_model::stacks::{EXTERNAL_LABEL, Stack};
 use peer_model::time::Now;
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -34,10 +34,11 @@ pub fn remove(
 
     let services = Deployed::in_stack(stack, cluster).into_iter();
     let services = Vec::from_iter(services.map(|deployed| deployed.service.id));
-    let mut objects = objects_of(stack, &cluster.store);
+    let mut objects = objects_of(stack, with_data, &cluster.store);
+    let mut kept = Vec::new();
     if !with_data {
         let external = external_objects(stack, cluster);
-        objects.retain(|object| !external.contains(object));
+        (kept, objects) = objects.into_iter().partition(|it| external.contains(it));
     }
 
     // Only the services show which data is the stack's.
@@ -63,6 +64,12 @@ pub fn remove(
         }
     }
 
+    // A repeated removal finds no files that declare them.
+    for (kind, id) in kept {
+        let write = mark_as_external(kind, id, &trial.cluster.store, now)?;
+        trial.apply(write.changes);
+    }
+
     let records = forget(stack, with_data, &trial.cluster.store);
     trial.apply(records);
     Ok(stack_write(stack, trial.into_changes()).warn(warnings))
@@ -77,7 +84,7 @@ pub fn check_exists(
     let store = &cluster.store;
     let has_objects = store.stack(stack).is_some()
         || !Deployed::in_stack(stack, cluster).is_empty()
-        || !objects_of(stack, store).is_empty();
+        || !objects_of(stack, with_data, store).is_empty();
     let has_data = store.leftovers().any(|leftover| leftover.stack == stack)
         || deletion::pending(store).any(|it| it.stack.as_deref() == Some(stack));
 
@@ -111,14 +118,31 @@ fn keep_data(stack: &str, trial: &mut Trial<'_>, now: Now) {
     }
 }
 
-/// Returns the secrets, configs and networks of a stack.
-fn objects_of(stack: &str, store: &Store) -> Vec<(ObjectKind, ObjectId)> {
+/// Returns the secrets, configs and networks of a stack. Those that an earlier removal has kept count
+/// only `with_data`.
+fn objects_of(stack: &str, with_data: bool, store: &Store) -> Vec<(ObjectKind, ObjectId)> {
     [ObjectKind::Secret, ObjectKind::Config, ObjectKind::Network]
         .into_iter()
         .flat_map(|kind| store.objects(kind))
         .filter(|object| object.labels.get(STACK_LABEL).is_some_and(|it| it == stack))
+        .filter(|object| with_data || !object.labels.contains_key(EXTERNAL_LABEL))
         .map(|object| (object.kind, object.id))
         .collect()
+}
+
+fn mark_as_external(
+    kind: ObjectKind,
+    id: ObjectId,
+    store: &Store,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let Some(stored) = store.object(kind, id) else {
+        return Err(RequestError::not_found(kind, id));
+    };
+
+    let mut labels = stored.labels.clone();
+    labels.insert(EXTERNAL_LABEL.to_owned(), true.to_string());
+    secrets::commands::relabel(stored, labels, store, now)
 }
 
 /// Returns the secrets and configs that the stack's files declare as external, with all versions.

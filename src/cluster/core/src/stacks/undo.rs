@@ -1,4 +1,5 @@
 //! The rollback of the last change of a stack: each updated service returns to its earlier revision.
+//! The services that the change has added are removed, and those that it has removed return.
 //!
 //! A *release* is a deploy or a rollback that the leader carries out, and it records those
 //! revisions. This rollback, an *undo*, is a release too. A deploy that was no release, such as one
@@ -15,10 +16,12 @@ use crate::cluster::ClusterState;
 use crate::command::definition::Context;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, StackError};
+use peer_api_types::ManifestService;
 use peer_model::record::RevisionId;
 use peer_model::stacks::{
-    Cause, Options, Release, ReleaseId, SpecSource, Step, StepState, deploy_stamp,
+    Cause, Options, Outcome, Phase, Release, ReleaseId, SpecSource, Step, StepState, deploy_stamp,
 };
+use std::collections::BTreeMap;
 
 /// What the rollback does with one service that the deploy has changed.
 enum Target {
@@ -26,7 +29,13 @@ enum Target {
     Revision(RevisionId),
     /// The change was rolled back before.
     AlreadyRolledBack,
-    /// The deploy has created the service, or its earlier revision is no longer kept.
+    /// The deploy has created the service, and the earlier files lack it.
+    Removal,
+    /// The deploy has removed the service, which has this position in the earlier manifest.
+    Creation(u32),
+    /// The deploy has removed the service, and no successful release has its spec.
+    NoSpec,
+    /// The deploy has created the stack, or the service's earlier revision is no longer kept.
     NoRevision,
 }
 
@@ -48,8 +57,12 @@ pub fn undo(
     }
 
     let undone = last_change(&history, &services, cluster).cloned();
+    let earlier = undone
+        .as_ref()
+        .and_then(|it| history.in_force_before(it.number));
+    let source = earlier.and_then(|earlier| history.files_of(earlier));
     let targets = match &undone {
-        Some(release) => targets_of_release(release, cluster),
+        Some(release) => targets_of_release(release, source, cluster),
         None => targets_by_stamp(&services, cluster),
     };
 
@@ -70,10 +83,16 @@ pub fn undo(
         return Err(StackError::OnlyAdded.into());
     }
 
+    if let Some(source) = source.filter(|_| accepted.release.restores_services()) {
+        accepted.release.versions.clone_from(&source.versions);
+        accepted.release.images.clone_from(&source.images);
+        accepted.adopt_files(source);
+    }
+
     if let Some(undone) = undone {
         // An undo has no manifest. It refers to the Compose files that the stack had before the
         // undone release: `files_of` is the number of the release that stores them.
-        if let Some(earlier) = history.in_force_before(undone.number) {
+        if let Some(earlier) = earlier {
             accepted.release.files_of = earlier.files_of;
             accepted.release.provenance = earlier.provenance.clone();
         }
@@ -83,7 +102,22 @@ pub fn undo(
         }
     }
 
-    accepted.commit(&Draft::default(), Trial::new(cluster), now)
+    let draft = draft_of(&accepted.release, cluster)?;
+    accepted.commit(&draft, Trial::new(cluster), now)
+}
+
+/// Returns the input of an undo. It is empty unless the undo creates services again.
+pub fn draft_of(undo: &Release, cluster: &ClusterState) -> Result<Draft, RequestError> {
+    if !undo.restores_services() {
+        return Ok(Draft::default());
+    }
+
+    let history = History::of(&undo.stack, &cluster.store);
+    let source = history.files_of(undo).ok_or(StackError::Incomplete)?;
+    Ok(Draft {
+        manifest: storage::open_manifest(source.id, cluster)?,
+        ..Draft::default()
+    })
 }
 
 /// Returns the release to undo, or `None` if the last deploy was no release.
@@ -122,9 +156,33 @@ fn last_change<'a>(
     Some(release)
 }
 
-/// Returns a target for each service that `release` has created or updated, and that still exists.
-fn targets_of_release(release: &Release, cluster: &ClusterState) -> Vec<(String, Target)> {
+/// Returns a target for each service that `release` has changed. `source` has the stack's files from
+/// before it.
+fn targets_of_release(
+    release: &Release,
+    source: Option<&Release>,
+    cluster: &ClusterState,
+) -> Vec<(String, Target)> {
+    let manifest = source.and_then(|source| storage::open_manifest(source.id, cluster).ok());
+    let services = manifest.iter().flat_map(|manifest| &manifest.services);
+    let positions = BTreeMap::from_iter(services.map(ManifestService::name).zip(0..));
+
+    // A rollback runs no hook, and only a success shows that those of the earlier files have run.
+    let is_proven = source.is_some_and(|source| source.phase == Phase::Ended(Outcome::Succeeded));
+
     let mut targets = Vec::new();
+    for name in release.removed_services() {
+        let target = match positions.get(name) {
+            _ if Deployed::find(name, cluster).is_some() => Target::AlreadyRolledBack,
+            Some(position) if is_proven => Target::Creation(*position),
+            _ => Target::NoSpec,
+        };
+        targets.push((name.to_owned(), target));
+    }
+
+    // Without its predecessor, a renamed service is better than none.
+    let removes_added =
+        manifest.is_some() && !targets.iter().any(|(_, it)| matches!(it, Target::NoSpec));
 
     for step in &release.steps {
         let before = match step.state {
@@ -132,6 +190,10 @@ fn targets_of_release(release: &Release, cluster: &ClusterState) -> Vec<(String,
             // A reverted service stays a target. Its step changes nothing if it still has that
             // spec.
             StepState::NotReverted { before, .. } | StepState::Reverted(before) => Some(before),
+            StepState::Created(_) if removes_added && !positions.contains_key(&*step.name) => {
+                targets.push((step.name.clone(), Target::Removal));
+                continue;
+            }
             StepState::Created(_) => None,
             _ => continue,
         };
@@ -184,11 +246,11 @@ fn targets_by_stamp(services: &[Deployed<'_>], cluster: &ClusterState) -> Vec<(S
     targets
 }
 
-/// Adds a step or a note for each target. Returns false if the deploy has only added services.
+/// Adds a step or a note for each target. Returns false if none of them can be rolled back.
 fn add_steps(release: &mut Release, targets: Vec<(String, Target)>) -> bool {
     let has_target = targets
         .iter()
-        .any(|(_, target)| !matches!(target, Target::NoRevision));
+        .any(|(_, target)| !matches!(target, Target::NoRevision | Target::NoSpec));
 
     for (name, target) in targets {
         match target {
@@ -197,6 +259,15 @@ fn add_steps(release: &mut Release, targets: Vec<(String, Target)>) -> bool {
                     .steps
                     .push(Step::new(name, SpecSource::Revision(revision)));
             }
+            Target::Creation(position) => {
+                let source = SpecSource::Manifest(position);
+                release.steps.push(Step::new(name, source));
+            }
+            Target::Removal => release.to_prune.push(name),
+            Target::NoSpec => release.add_note(format!(
+                "the rollback does not restore the removed service {name}; to restore it, deploy \
+                 files that have it"
+            )),
             Target::AlreadyRolledBack => release.add_note(format!(
                 "service {name} was already rolled back: skipped; to go further back, pick a \
                  revision N from peer service history {name} and run: peer service rollback --to N \

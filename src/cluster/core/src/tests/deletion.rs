@@ -21,12 +21,12 @@ fn external(volume: &str) -> Json {
     json!({"Type": "volume", "Source": volume, "Target": format!("/{volume}")})
 }
 
-/// Returns the spec of the service `STACK_KEY`. No two of them run the same program.
+/// Returns the spec of the service `STACK_KEY`, which may write to the volumes of any other.
 fn service(stack: &str, key: &str, mounts: &[Json]) -> Json {
     json!({
         "Name": format!("{stack}_{key}"),
-        "Labels": {spec::STACK_LABEL: stack},
-        "TaskTemplate": {"ContainerSpec": {"Image": "db", "Args": [stack, key], "Mounts": mounts}},
+        "Labels": {spec::STACK_LABEL: stack, spec::OWNER_LABEL: "shop,shop_x", spec::SHARED_LABEL: "true"},
+        "TaskTemplate": {"ContainerSpec": {"Image": "db", "Mounts": mounts}},
     })
 }
 

@@ -18,6 +18,8 @@ pub struct Engine {
     pub closed_ports: BTreeSet<u16>,
     /// The exit code of a container that is stopped.
     pub stop_code: i64,
+    /// The paths that an image declares as volumes, by its name.
+    pub image_volumes: BTreeMap<String, Vec<String>>,
 }
 
 impl Engine {
@@ -28,6 +30,7 @@ impl Engine {
             address: None,
             closed_ports: BTreeSet::new(),
             stop_code: 0,
+            image_volumes: BTreeMap::new(),
         }
     }
 
@@ -52,8 +55,13 @@ impl Engine {
         let mut result = Ok(());
 
         match operation {
-            EngineOp::Create(plan) => {
-                let container = created_container(&plan.name, plan.task, plan.attempt);
+            EngineOp::Create(mut plan) => {
+                if let Some(paths) = self.image_volumes.get(&plan.spec.container.image) {
+                    plan.name_anonymous_volumes(paths);
+                }
+
+                let mut container = created_container(&plan.name, plan.task, plan.attempt);
+                container.anonymous_volumes = plan.anonymous_volumes();
                 self.containers.insert(plan.name, container);
             }
             EngineOp::Start { name } => {

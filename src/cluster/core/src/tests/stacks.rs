@@ -3,6 +3,8 @@
 
 mod backup;
 mod conditions;
+mod data;
+mod rollbacks;
 
 use super::*;
 use crate::io::StackError;

@@ -29,53 +29,107 @@ fn create(node: &mut SingleNode, spec: &serde_json::Value) -> Result<usize, Requ
     Ok(receipt.warnings.len())
 }
 
-#[test]
-fn same_program_on_volume_of_other_stack_is_refused() {
-    let mut node = SingleNode::new_leader();
-    assert_eq!(create(&mut node, &database("a_db", "a")).unwrap(), 0);
-
-    let mut second = database("b_db", "b");
-    second["TaskTemplate"]["ContainerSpec"]["Image"] = json!("postgres:18");
-    let error = create(&mut node, &second).unwrap_err().to_string();
-    assert!(error.contains("service a_db already runs"), "{error}");
-
-    // Scaling up is checked in the same way.
-    second["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
-    assert_eq!(create(&mut node, &second).unwrap(), 0);
-    second["Mode"] = json!({ "Replicated": { "Replicas": 1 } });
-    let id = ServiceId::from_name(node.core.cluster.id, "b_db");
-    let update = |spec: &serde_json::Value| Request::UpdateService {
-        id,
-        version: None,
-        spec_json: spec.to_string(),
-        auth: None,
+/// Each mount has the name of the data that it reaches. A name contains those that it starts with.
+fn mounts_by_data() -> Vec<(&'static str, serde_json::Value)> {
+    let volume = |name: &str, options: serde_json::Value| {
+        let driver = json!({ "DriverConfig": { "Name": "local", "Options": options } });
+        json!({ "Type": "volume", "Source": name, "Target": "/d", "VolumeOptions": driver })
     };
-    assert!(node.request(update(&second)).is_err());
+    let directory = |path: &str| json!({ "Type": "bind", "Source": path, "Target": "/e" });
+    let export = |device: &str| json!({ "type": "nfs", "o": "addr=nas,rw", "device": device });
 
-    second["Labels"]["peer.volume.shared"] = json!("true");
-    assert!(node.request(update(&second)).unwrap().warnings.is_empty());
+    vec![
+        ("data", volume("data", json!({}))),
+        ("data", directory("/var/lib/docker/volumes/data/_data")),
+        ("other", volume("other", json!({}))),
+        ("pg", directory("/srv/pg")),
+        (
+            "pg",
+            volume("bound", json!({ "o": "bind", "device": "/srv/pg/" })),
+        ),
+        ("pg/wal", directory("/srv/pg/wal")),
+        ("old", directory("/srv/pg.old")),
+        ("nas/a", volume("one", export(":/a"))),
+        ("nas/a", volume("two", export(":/a"))),
+        ("nas/b", volume("three", export(":/b"))),
+    ]
 }
 
 #[test]
-fn deliberate_sharing_is_accepted_and_only_the_same_program_is_named() {
+fn other_stack_writes_to_data_only_if_it_names_the_owner() {
+    let with_mount = |stack: &str, mount: &serde_json::Value| {
+        let mut spec = database(&format!("{stack}_db"), stack);
+        spec["Labels"]["peer.volume.shared"] = json!("true");
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(stack);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([mount]);
+        spec
+    };
+
+    for (first_data, first) in mounts_by_data() {
+        for (second_data, second) in mounts_by_data() {
+            let mut node = SingleNode::new_leader();
+            create(&mut node, &with_mount("a", &first)).unwrap();
+
+            let mut guest = with_mount("b", &second);
+            let overlaps =
+                first_data.starts_with(second_data) || second_data.starts_with(first_data);
+            let result = create(&mut node, &guest);
+            assert_eq!(result.is_err(), overlaps, "{first} and {second}");
+
+            if let Err(error) = result {
+                assert!(error.to_string().contains("peer.volume.owner=a"), "{error}");
+                guest["Labels"]["peer.volume.owner"] = json!("a");
+                create(&mut node, &guest).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn job_or_stateless_service_of_other_stack_is_refused_but_reader_is_not() {
     let mut node = SingleNode::new_leader();
     create(&mut node, &database("a_db", "a")).unwrap();
 
-    let mut worker = database("a_worker", "a");
-    worker["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["ROLE=worker"]);
-    assert_eq!(create(&mut node, &worker).unwrap(), 1);
+    let mut job = database("b_job", "b");
+    job["Mode"] = json!({ "ReplicatedJob": {} });
+    assert!(create(&mut node, &job).is_err());
 
-    let mut backup = database("b_backup", "b");
-    backup["TaskTemplate"]["ContainerSpec"]["Args"] = json!(["backup"]);
-    assert_eq!(create(&mut node, &backup).unwrap(), 0);
+    let mut cache = database("b_cache", "b");
+    cache["Labels"]["peer.stateless"] = json!("true");
+    assert!(create(&mut node, &cache).is_err());
 
     let mut reader = database("b_reader", "b");
     reader["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["ReadOnly"] = json!(true);
     assert_eq!(create(&mut node, &reader).unwrap(), 0);
+}
 
-    let mut job = database("b_job", "b");
-    job["Mode"] = json!({ "ReplicatedJob": {} });
-    assert_eq!(create(&mut node, &job).unwrap(), 0);
+#[test]
+fn directory_of_removed_stack_keeps_its_owner_until_it_is_released() {
+    use peer_model::stacks::{StackAction, StackRequest};
+
+    let on_host = |stack: &str| {
+        let mut spec = database(&format!("{stack}_db"), stack);
+        let mount = json!({ "Type": "bind", "Source": "/srv/pg", "Target": "/d" });
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([mount]);
+        spec
+    };
+    let mut node = SingleNode::new_leader();
+    let name = "host-directory.srv.pg";
+    bind(&mut node, name);
+    create(&mut node, &on_host("a")).unwrap();
+
+    let stack = "a".to_owned();
+    let action = StackAction::Remove { with_data: false };
+    node.request(StackRequest { stack, action }.into()).unwrap();
+    assert!(create(&mut node, &on_host("b")).is_err());
+
+    let version = node.core.cluster.store.index(&Key::Volume(name.to_owned()));
+    let release = Request::UpdateVolumes {
+        volumes: vec![(name.to_owned(), version)],
+        change: io::VolumeChange::Release,
+    };
+    node.request(release).unwrap();
+    create(&mut node, &on_host("b")).unwrap();
 }
 
 fn update(node: &mut SingleNode, spec: &serde_json::Value) -> Result<(), String> {
@@ -184,16 +238,17 @@ fn renamed_service_is_refused_beside_the_old_one() {
     let mut node = SingleNode::new_leader();
     create(&mut node, &database("a_db", "a")).unwrap();
 
-    let mut renamed = database("a_postgres", "a");
+    let mut renamed = database("a_mariadb", "a");
+    renamed["TaskTemplate"]["ContainerSpec"]["Image"] = json!("mariadb");
     let error = create(&mut node, &renamed).unwrap_err().to_string();
-    assert!(error.contains("service a_db already runs"), "{error}");
+    assert!(error.contains("service a_db already writes"), "{error}");
 
     renamed["Labels"]["peer.volume.shared"] = json!("true");
     assert_eq!(create(&mut node, &renamed).unwrap(), 0);
 }
 
 #[test]
-fn same_program_twice_on_volume_is_reported_until_declared() {
+fn writers_of_two_stacks_are_reported_until_one_names_the_owner() {
     let mut cluster = Cluster::new(&[Full]);
     let bind = Request::UpdateVolumes {
         volumes: vec![("data".to_owned(), None)],
@@ -201,9 +256,12 @@ fn same_program_twice_on_volume_is_reported_until_declared() {
     };
     cluster.request(0, bind).unwrap();
 
-    let mut renamed = database("a_postgres", "a");
-    renamed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["PASSWORD=new"]);
-    for spec in [&database("a_db", "a"), &renamed] {
+    // The leader refuses every other way into this state: a stack that discards its writes owns
+    // nothing.
+    let mut first = database("a_db", "a");
+    first["Labels"]["peer.stateless"] = json!("true");
+    first["Labels"]["peer.volume.shared"] = json!("true");
+    for spec in [&first, &database("b_db", "b")] {
         let create = Request::CreateService {
             spec_json: spec.to_string(),
             auth: None,
@@ -213,13 +271,13 @@ fn same_program_twice_on_volume_is_reported_until_declared() {
     }
     cluster.run(SEC);
     let text = texts(&cluster.cores[0], ConditionKind::VolumeShared).concat();
-    assert!(text.contains("a_db and a_postgres"), "{text}");
+    assert!(text.contains("a_db and b_db"), "{text}");
 
-    renamed["Labels"]["peer.volume.shared"] = json!("true");
+    first["Labels"]["peer.volume.owner"] = json!("b");
     let update = Request::UpdateService {
-        id: ServiceId::from_name(cluster.cores[0].cluster.id, "a_postgres"),
+        id: ServiceId::from_name(cluster.cores[0].cluster.id, "a_db"),
         version: None,
-        spec_json: renamed.to_string(),
+        spec_json: first.to_string(),
         auth: None,
     };
     cluster.request(0, update).unwrap();
@@ -296,6 +354,7 @@ fn services_with_nested_host_directories_run_on_one_node() {
                 json!({ "Type": "bind", "Source": path, "Target": "/d", "ReadOnly": read_only });
             let spec = json!({
                 "Name": name,
+                "Labels": { "peer.volume.shared": "true" },
                 "TaskTemplate": { "ContainerSpec": { "Image": name, "Mounts": [mount] } },
             });
             let create = Request::CreateService {

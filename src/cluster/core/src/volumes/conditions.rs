@@ -3,6 +3,7 @@
 //! A volume is *bound* if a record names the node that has its data. A *hold* keeps the volume's
 //! tasks stopped while that data is copied. Its *coordinator* is the node that has requested it.
 
+use super::owners::undeclared_sharing;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
 use crate::query::describe::age;
@@ -10,7 +11,7 @@ use crate::query::view::VolumeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::ServiceId;
 use peer_model::nodes::Availability;
-use peer_model::spec::{SHARED_LABEL, ServiceSpec};
+use peer_model::spec::{OWNER_LABEL, ServiceSpec};
 use peer_model::volumes::{
     HoldPurpose, UNSELECTED_CAUSE, UNSELECTED_NODE, drain_advice, recovery_advice, selection_advice,
 };
@@ -37,7 +38,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 
     for view in &volumes {
-        conditions.extend(second_instance(query, view));
+        conditions.extend(foreign_writer(query, view));
 
         let mut users = view.services.iter();
         let is_needed = users.any(|name| live_services.contains(name));
@@ -50,9 +51,9 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Reports two services that run the same program on a volume. The change that caused this had a
-/// warning too, but `docker stack deploy` does not print those of a new service.
-fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
+/// Reports two stacks that write to a volume without a declaration. The leader refuses such a
+/// change, but an earlier version has accepted it.
+fn foreign_writer(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let ClusterState { store, specs, .. } = query.cluster;
 
     let mut earlier: Vec<&ServiceSpec> = Vec::new();
@@ -65,24 +66,20 @@ fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
         };
 
         for other in &earlier {
-            let Some(writer) = spec.second_writer(other) else {
+            let Some(data) = undeclared_sharing(spec, other) else {
                 continue;
             };
-            if !writer.is_same_program {
-                continue;
-            }
 
             return Some(Condition::warning(
                 ConditionKind::VolumeShared,
-                Subject::volume(&writer.volume),
+                Subject::volume(&data.name),
                 format!(
-                    "the services {} and {name} run the same program on it, which can corrupt the \
-                     data",
+                    "the services {} and {name} of different stacks write to it",
                     other.name
                 ),
                 format!(
-                    "remove one of them with `peer service rm`, or set the service label \
-                     {SHARED_LABEL}=true if that is intended"
+                    "give one stack its own volume, or set the service label {OWNER_LABEL}=STACK \
+                     on the guest if that is intended"
                 ),
             ));
         }

@@ -2,6 +2,8 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
+pub(crate) mod hidden;
+pub(crate) mod owners;
 pub(crate) mod queries;
 pub(crate) mod spec_changes;
 pub(crate) mod standby;

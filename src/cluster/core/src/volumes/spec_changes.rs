@@ -8,7 +8,8 @@
 //! the volume's tasks stopped while its data is copied.
 
 use super::commands::release;
-use crate::cluster::{Changes, SpecCache, StoreExt};
+use super::hidden::SpecChange;
+use crate::cluster::{Changes, SpecCache};
 use crate::io::RequestError;
 use peer_model::services::Service;
 use peer_model::spec::{ServiceSpec, canary_refusal};
@@ -32,11 +33,7 @@ pub fn check_data(
     new.check_replicas(&earlier_specs(service, store, specs))?;
     check_canary(new, old)?;
 
-    let hostname_of = |volume: &str| {
-        let binding = store.volume(volume);
-        binding.map_or_else(String::new, |binding| store.hostname(binding.node))
-    };
-    Ok(new.check_hides_no_volume(old, store, &hostname_of)?)
+    Ok(SpecChange::new(service, new, store, specs).check()?)
 }
 
 /// Returns the stored specs of a service.

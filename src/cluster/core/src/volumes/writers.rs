@@ -1,34 +1,35 @@
-//! Validation of a service that writes to the bound volume of another service.
+//! Validation of a service that writes to the data of another service.
 //!
-//! There are two checks. The first refuses a *split*: two services name one volume but run on
-//! different nodes, so one of them would get a second, empty volume of that name.
+//! There are three checks:
 //!
-//! The second check is for a *second writer*: two services write to the same data at once.
-//!
-//! - Different programs may do that, as in Docker Compose.
-//! - The *same program* is the same image in any version, with the same command, and with the
-//!   volume at the same path. A second instance of it can corrupt the data, and is refused.
-//! - The exception is two services of one stack that run the program in different *roles*: they
-//!   differ in their environment, hostname, secrets, configs, ports, routes or placement
-//!   constraints. They get only a warning.
-//!
-//! The label `SHARED_LABEL` on either service turns the second check off.
+//! - The data of another stack needs the consent that [`super::owners`] describes.
+//! - A *split* is refused: two services name one volume but run on different nodes, so one of them
+//!   would get a second, empty volume of that name.
+//! - A *second writer* is refused: two servers write to the same data at once. It is accepted if
+//!   one stack's files have both, or if one of them has `SHARED_LABEL`.
 //!
 //! A volume is *bound* if a record names the node that has its data. A service *claims* the volumes
 //! that it mounts. Two services are *kept apart* if their placement rules allow no common node.
 
+use super::owners::{Owners, is_guest_of};
 use super::spec_changes::MOUNTS_FIELD;
-use crate::cluster::SpecCache;
-use crate::io::{RequestError, Warning, WarningCode};
-use crate::trust::sealing::open_spec;
-use peer_crypto::Keyring;
+use crate::io::RequestError;
 use peer_model::ids::NodeId;
 use peer_model::services::Service;
-use peer_model::spec::{self, SHARED_LABEL, ServiceSpec, VolumeClaim};
+use peer_model::spec::{MountedData, SHARED_LABEL, ServiceSpec, VolumeClaim};
 use peer_model::volumes::names::directory_of;
 use peer_scheduler::{NodeInfo, are_kept_apart};
-use peer_store::Store;
 use std::collections::BTreeMap;
+
+/// The services beside which a changed service may write without `SHARED_LABEL`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Companions {
+    /// The request has one service, so nothing shows that another one is meant to run beside it.
+    None,
+    /// The other services of its stack. A release has checked them against the stack's files, and
+    /// a rollback returns to a spec that has run beside them.
+    OwnStack,
+}
 
 /// Checks the change of a service from `old` to `new` against every other service. `old` is `None`
 /// for a new service. Only a problem that this change introduces is reported, so a service that
@@ -36,37 +37,31 @@ use std::collections::BTreeMap;
 pub fn check_writers(
     new: &ServiceSpec,
     old: Option<&ServiceSpec>,
-    store: &Store,
-    specs: &SpecCache,
-    keyring: &Keyring,
-    nodes: &BTreeMap<NodeId, NodeInfo>,
-) -> Result<Option<Warning>, RequestError> {
+    companions: Companions,
+    owners: Owners<'_>,
+) -> Result<(), RequestError> {
     if new.task.container.mounts.is_empty() {
-        return Ok(None);
+        return Ok(());
     }
+    owners.check(new, old)?;
 
-    let mut warning = None;
-    for service in store.services() {
-        let Some(other) = specs.get(service.current) else {
+    // The internal job of a hook or a one-off command is not listed. It has the volumes of the
+    // service that owns it, which is checked itself.
+    for service in owners.store.listed_services() {
+        let Some(other) = owners.specs.get(service.current) else {
             continue;
         };
         if service.name == new.name {
             continue;
         }
 
-        // The internal job of a hook or a one-off command has the volumes of the service that owns
-        // it, which is checked itself.
-        if service.owner.is_some() {
-            continue;
-        }
-
-        check_no_split(new, old, service, other, nodes)?;
-        if let Some(found) = check_second_writer(new, old, service, other, store, keyring, nodes)? {
-            warning = Some(found);
+        check_no_split(new, old, service, other, owners.nodes)?;
+        if companions == Companions::None || !new.is_in_stack_of(other) {
+            check_second_writer(new, old, other, owners.nodes)?;
         }
     }
 
-    Ok(warning)
+    Ok(())
 }
 
 /// Refuses a change that would give `new` a second, empty copy of a volume of another `service`,
@@ -90,64 +85,47 @@ fn check_no_split(
     Err(RequestError::invalid_field(MOUNTS_FIELD, reason))
 }
 
-/// Checks a change that may make `new` a second writer beside another `service`, whose spec is
-/// `other`. Fails for a second instance of one program, and warns about one in another role.
+/// Refuses a change that makes `new` a second writer beside `other`.
 fn check_second_writer(
     new: &ServiceSpec,
     old: Option<&ServiceSpec>,
-    service: &Service,
     other: &ServiceSpec,
-    store: &Store,
-    keyring: &Keyring,
     nodes: &BTreeMap<NodeId, NodeInfo>,
-) -> Result<Option<Warning>, RequestError> {
-    // `second_writer` finds a volume that both services write to, whatever programs they run.
-    let Some(writer) = new.second_writer(other) else {
-        return Ok(None);
+) -> Result<(), RequestError> {
+    let Some(data) = second_writer(new, other, nodes) else {
+        return Ok(());
     };
 
-    // Two machines can use the same path for different data.
-    if are_kept_apart(new, other, nodes) {
-        return Ok(None);
+    // The files of a release have paired them, or they were paired before the change.
+    let was_paired = |old: &ServiceSpec| {
+        let has_common_data = old.common_data(other).is_some();
+        (has_common_data && old.is_in_stack_of(other)) || second_writer(old, other, nodes).is_some()
+    };
+    if old.is_some_and(was_paired) {
+        return Ok(());
     }
 
-    // The services already shared the volume in this way before the change.
-    let was_reported = old.is_some_and(|old| {
-        old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
-    });
-    if was_reported {
-        return Ok(None);
-    }
-
-    let name = &service.name;
-    // `conflicting_volume` narrows `second_writer` to the case that is refused: the same program,
-    // unless it has different roles in one stack. Comparing the roles needs the other service's
-    // real environment, which is stored encrypted.
-    let opened = spec_with_env(service, store, keyring);
-    if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other)) {
-        let reason = format!(
-            "service {name} already runs the same program on volume {volume}, and a second \
-             instance can corrupt the data: run `peer service rm {name}` first, use another \
-             volume, or set the service label {SHARED_LABEL}=true"
-        );
-        return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
-    }
-
-    // Two allowed cases remain. Different programs need no warning, but the same program in another
-    // role gets one.
-    if !writer.is_same_program {
-        return Ok(None);
-    }
     let reason = format!(
-        "service {name} runs the same program on volume {}, in another role: if they can share \
-         the files, set the service label {SHARED_LABEL}=true",
-        writer.volume
+        "service {} already writes to {data}, and a second writer can corrupt a database: use \
+         another volume, or set the service label {SHARED_LABEL}=true if they can share the files",
+        other.name
     );
-    Ok(Some(Warning::for_field(
-        WarningCode::General,
-        MOUNTS_FIELD,
-        &reason,
-    )))
+    Err(RequestError::invalid_field(MOUNTS_FIELD, reason))
+}
+
+/// Returns data to which both services keep writing, although no label allows that.
+fn second_writer(
+    first: &ServiceSpec,
+    second: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Option<MountedData> {
+    if is_guest_of(first, second) || is_guest_of(second, first) {
+        return None;
+    }
+
+    // Two machines can use the same path for different data.
+    let data = first.second_writer(second)?;
+    (data.is_remote || !are_kept_apart(first, second, nodes)).then_some(data)
 }
 
 /// Like [`split_volume`] for `new` and `other`, but only if the change from `old` causes the split.
@@ -201,12 +179,4 @@ fn split_volume(
 
 fn has_claim(spec: &ServiceSpec, volume: &str) -> bool {
     spec.plain_claims().iter().any(|claim| claim.name == volume)
-}
-
-/// Returns the spec that a service should run, with its decrypted environment. The stored spec has
-/// only a placeholder there. Returns `None` if the spec is missing or cannot be read.
-fn spec_with_env(service: &Service, store: &Store, keyring: &Keyring) -> Option<ServiceSpec> {
-    let revision = store.revision(service.id, service.current)?;
-    let json = open_spec(revision, keyring).ok()?;
-    spec::parse(&json).ok()
 }

@@ -114,6 +114,10 @@ impl TaskMachine {
     }
 
     pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
+        if let Some(reason) = self.volume_conflict(ctx) {
+            self.reject(&reason, ctx);
+            return Flow::Continue;
+        }
         self.advance_phase(TaskPhase::Ready, "prepared", ctx);
 
         // The client of a one-off command needs the container's id to attach before the start.

@@ -11,6 +11,8 @@ use hyper::body::Bytes;
 use peer_api_types::ImageLayers;
 use peer_engine::images::{ImageArchive, ImageError, image_id};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 
@@ -23,12 +25,26 @@ pub struct LocalImage {
     pub architecture: String,
     #[serde(rename = "RootFS")]
     pub root_fs: ImageLayers,
+    pub config: Option<ImageConfig>,
     /// The value of `--platform` that selects it, unless it is the one that the engine prefers.
     #[serde(skip)]
     pub selector: Option<String>,
 }
 
+/// The settings that an image gives its containers.
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageConfig {
+    volumes: Option<BTreeMap<String, IgnoredAny>>,
+}
+
 impl LocalImage {
+    /// Returns the paths that the image declares as volumes.
+    pub fn volumes(&self) -> BTreeSet<String> {
+        let volumes = self.config.iter().flat_map(|config| &config.volumes);
+        volumes.flat_map(BTreeMap::keys).cloned().collect()
+    }
+
     /// Reads the image `source`, which is a name or an id, for one of the `platforms`. If it has none
     /// of them, returns the platform that the engine prefers.
     pub async fn find(source: &str, platforms: &[String]) -> Result<Self, CliError> {

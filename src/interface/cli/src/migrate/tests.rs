@@ -301,7 +301,7 @@ fn plan_lists_each_problem_and_skips_jobs() {
     let expected = [
         "node3: no peer node",
         "b: the volume data is in use on node1 and on node2",
-        "b: a runs the same program on the volume data",
+        "b: a writes to volume data too",
         "by-id: the mount source",
         "crashed: not all of its tasks run",
         "replicas: peer refuses its spec: Mode.Replicated.Replicas: 2 replicas would write to /data",

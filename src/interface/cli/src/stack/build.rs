@@ -25,8 +25,9 @@ use jobs::{BuildJob, build_jobs, is_deployed};
 use peer_api_types::{Node, Platform};
 use peer_compose::Stack;
 use peer_model::images::ImageRef;
+use peer_model::stacks::BUILT_LABEL;
 use run::Runner;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The flags of `peer deploy` that concern the images.
 #[derive(Debug, Clone, Args)]
@@ -99,7 +100,10 @@ pub async fn provide_images(
         } else {
             push(&name, &image, is_quiet, client, console).await?
         };
-        pin(stack, &built_name, &format!("{name}@{digest}"), &image);
+        let reference = format!("{name}@{digest}");
+        label_bases(stack, &built_name, &jobs);
+        pin(stack, &built_name, &reference, &image);
+        stack.image_volumes.insert(reference, image.volumes());
         ids.insert(name, image.id);
     }
 
@@ -187,6 +191,29 @@ async fn push(
         None => Err(CliError::new(format!(
             "cannot deploy {name}: the agent has returned no digest for it"
         ))),
+    }
+}
+
+/// Records on the services of the image `name` which images its build reads. Another base may
+/// upgrade a service's data, so a rollback compares them.
+fn label_bases(stack: &mut Stack, name: &str, jobs: &[BuildJob]) {
+    let mut own = BTreeSet::from([name]);
+    let mut bases = BTreeSet::new();
+
+    // Each job comes after those of its bases.
+    for job in jobs.iter().rev() {
+        if job.images.iter().any(|image| own.contains(image.as_str())) {
+            own.extend(job.own_bases.iter().map(String::as_str));
+            bases.extend(job.other_bases.iter().map(String::as_str));
+        }
+    }
+
+    let bases = Vec::from_iter(bases).join(",");
+    for service in &mut stack.services {
+        if service.spec.image() == name {
+            let labels = service.spec.labels_mut();
+            labels.insert(BUILT_LABEL.to_owned(), bases.clone());
+        }
     }
 }
 

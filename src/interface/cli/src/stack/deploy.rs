@@ -2,7 +2,7 @@
 
 use super::build::BuildArgs;
 use super::files::{FileArgs, check_environment, check_forgotten_environment};
-use super::folder::{current_commit, provide_local_parts};
+use super::folder::{current_commit, identify, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::manifest_of;
 use super::networks::check_networks;
@@ -24,7 +24,7 @@ use peer_model::units::Nanos;
 pub struct ComposeArgs {
     #[command(flatten)]
     pub files: FileArgs,
-    /// Accept other Compose files or variable files than those of the stack's last deploy
+    /// Accept other files, or another Git repository, than those of the stack's last deploy
     #[arg(long)]
     pub force: bool,
     /// Query the registry to resolve image digests; with auto, a service with a volume does not
@@ -56,9 +56,10 @@ pub struct ProjectOptions {
 pub struct DeployArgs {
     #[command(flatten)]
     pub compose: ComposeArgs,
-    /// Remove services that are no longer in the Compose files
-    #[arg(long)]
-    pub prune: bool,
+    /// Remove services that are no longer in the Compose files, or keep them with --prune=false;
+    /// without this flag, such a deploy is refused
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub prune: Option<bool>,
     /// Exit once the last service is written, instead of waiting for the services to converge
     #[arg(
         short,
@@ -136,6 +137,7 @@ impl ComposeArgs {
         check_networks(&stack, client, console).await?;
 
         let mut manifest = manifest_of(&stack);
+        manifest.project = identify(&stack.dir);
         let mut notes = stack.notes;
         let mut pinner =
             ImagePinner::new(self.resolve_image, stack.dialect, self.with_registry_auth);
@@ -223,7 +225,11 @@ async fn submit_and_watch(
     for _ in 0..MAX_ATTEMPTS {
         let prepared = args.compose.prepare(&loader, client, console).await;
         let mut proposal = prepared.map_err(|error| report_refusal(error, console))?;
-        proposal.request.prune = args.prune;
+        proposal.request.prune = args.prune == Some(true);
+        if args.prune.is_none() {
+            let checked = check_nothing_left(&proposal, client).await;
+            checked.map_err(|error| report_refusal(error, console))?;
+        }
         options.apply_to(&mut proposal.request);
 
         if let Some(mut watcher) = proposal.submit(options, client, console).await? {
@@ -234,4 +240,22 @@ async fn submit_and_watch(
     }
 
     Err(keeps_changing(loader.stack_name()))
+}
+
+/// Fails if the stack has services that the proposal lacks. Swarm would keep them, and a user may
+/// expect either that or their removal.
+async fn check_nothing_left(proposal: &Proposal, client: &Client) -> Result<(), CliError> {
+    let mut left = deployed_services(&proposal.stack, client).await?;
+    for service in &proposal.request.manifest.services {
+        left.remove(service.name());
+    }
+    if left.is_empty() {
+        return Ok(());
+    }
+
+    let names = Vec::from_iter(left.into_keys()).join(", ");
+    let message = format!("these services are no longer in the files: {names}");
+    Err(CliError::new(message).hint(
+        "add --prune to remove them, which keeps their data, or --prune=false to keep them running",
+    ))
 }

@@ -9,7 +9,6 @@ use super::report::Format;
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::error_paths::compose_keys::plan_error;
 use clap::Args;
 use peer_api_types::{ChangeAction, Difference, ReleasePlan, ResourceKind};
 use peer_model::spec::STANDBY_LABEL;
@@ -35,8 +34,6 @@ pub struct DiffArgs {
 struct DiffReport<'a> {
     changes: &'a [Change],
     notes: &'a [String],
-    /// Why a deploy without `--prune` is refused, if it is.
-    refusal: Option<String>,
 }
 
 /// The change of one object, in a form that is safe to print.
@@ -56,7 +53,7 @@ impl Change {
         let object = format!("{} {}", self.kind, self.name);
         let line = match self.action {
             ChangeAction::Create => format!("+ {object}"),
-            ChangeAction::Remove => format!("- {object}   (only with --prune)"),
+            ChangeAction::Remove => format!("- {object}"),
             _ if self.reason.is_empty() => format!("~ {object}"),
             _ => format!("~ {object}: {}", self.reason),
         };
@@ -71,7 +68,15 @@ impl Change {
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let differs = compare(&args.compose, args.format.as_deref(), client, console).await?;
+    let prunes = true;
+    let differs = compare(
+        &args.compose,
+        prunes,
+        args.format.as_deref(),
+        client,
+        console,
+    )
+    .await?;
     if args.exit_code && differs {
         return Err(CliError::silent());
     }
@@ -81,6 +86,7 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
 /// Prints what a deploy would change. Returns true if it would change anything.
 pub async fn compare(
     args: &ComposeArgs,
+    prunes: bool,
     format: Option<&str>,
     client: &Client,
     console: &mut Console,
@@ -89,23 +95,18 @@ pub async fn compare(
     if format.is_some() {
         reserve_stdout(console);
     }
-    let proposal = args.prepare(&args.open()?, client, console).await?;
+    let mut proposal = args.prepare(&args.open()?, client, console).await?;
+    proposal.request.prune = prunes;
     console.is_stdout_reserved = false;
 
     let plan = proposal.plan(client).await?;
     proposal.check(&plan, console)?;
-
-    let refusal = plan.needs_prune.as_ref().map(plan_error);
-    if let Some(refusal) = &refusal {
-        console.warn(&format!("a deploy without --prune is refused: {refusal}"));
-    }
 
     let changes = all_changes(&plan);
     if let Some(format) = format {
         let report = DiffReport {
             changes: &changes,
             notes: &plan.notes,
-            refusal: refusal.map(|refusal| refusal.to_string()),
         };
         format.print(&report, console)?;
     } else if changes.is_empty() {

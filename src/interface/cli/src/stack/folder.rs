@@ -13,6 +13,7 @@ mod dockerfile;
 mod dockerignore;
 mod files;
 mod git;
+mod identity;
 mod leaks;
 mod masks;
 mod paths;
@@ -21,6 +22,7 @@ mod project;
 mod tests;
 
 pub(super) use git::current_commit;
+pub(super) use identity::identify;
 pub(super) use paths::mounts_of;
 pub(super) use project::Project;
 

@@ -25,6 +25,11 @@ pub fn manifest_of(stack: &Stack) -> Manifest {
         key: service.short_name.clone(),
         spec: service.spec.clone(),
         is_built: stack.builds_image(service.spec.image()),
+        image_volumes: stack
+            .image_volumes
+            .get(service.spec.image())
+            .cloned()
+            .unwrap_or_default(),
         depends_on: service.depends_on.clone(),
         ..ManifestService::default()
     });
@@ -33,8 +38,8 @@ pub fn manifest_of(stack: &Stack) -> Manifest {
         networks: networks.map(network).collect(),
         objects: objects.collect(),
         services: services.collect(),
-        disabled_services: stack.disabled_services.clone(),
         source: stack.source.clone(),
+        ..Manifest::default()
     }
 }
 

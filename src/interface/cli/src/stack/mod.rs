@@ -123,8 +123,8 @@ pub enum StackCommand {
     /// Revert the last deploy that changed a stack, or return to an earlier release
     ///
     /// Each service changed by that deploy returns to its previous revision. Services that it added
-    /// are kept, services removed by --prune are not restored, and services that were already
-    /// rolled back are skipped. So are migrations, jobs, and new images of services with volumes.
+    /// are removed, and those that it removed return. The command first names what it must leave:
+    /// migrations, jobs, new images of databases, and the restrictions of routes and ports.
     /// In a pipeline, use `peer stack deploy --rollback-on-failure` instead: if the failed deploy
     /// changed nothing, this command would revert the deploy before it.
     #[command(

@@ -56,7 +56,7 @@ pub struct FolderArgs {
     /// Read variables from this file instead of the .env next to the first Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Accept other Compose files or variable files than those of the stack's last deploy
+    /// Accept other files, or another Git repository, than those of the stack's last deploy
     #[arg(long)]
     force: bool,
     /// Remove the stack with its volumes and images after this time, such as 3d; each deploy
@@ -79,8 +79,15 @@ pub struct FolderArgs {
     /// Send registry authentication details to the agents
     #[arg(long)]
     with_registry_auth: bool,
-    /// Remove services that are no longer in the Compose files
-    #[arg(long)]
+    /// Remove services that are no longer in the Compose files, unless this is set to false; their
+    /// data stays
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = true
+    )]
     prune: bool,
     /// Exit once the last service is written, and roll nothing back
     #[arg(
@@ -160,7 +167,7 @@ impl FolderArgs {
 
         Ok(DeployArgs {
             compose,
-            prune: self.prune,
+            prune: Some(self.prune),
             detach: self.detach,
             quiet: self.quiet,
             timeout: Some(self.timeout.unwrap_or(DEFAULT_TIMEOUT)),
@@ -181,7 +188,14 @@ pub async fn deploy_folder(
         return deploy(&args, client, console).await;
     }
 
-    diff::compare(&args.compose, args.format.as_deref(), client, console).await?;
+    diff::compare(
+        &args.compose,
+        folder.prune,
+        args.format.as_deref(),
+        client,
+        console,
+    )
+    .await?;
     Ok(())
 }
 

@@ -7,9 +7,7 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::error_paths::compose_keys::{plan_error, plan_warning};
-use peer_api_types::{
-    ChangeAction, ErrorCode, ReleaseCause, ReleaseCreated, ReleasePlan, ReleaseRequest, StringMap,
-};
+use peer_api_types::{ErrorCode, ReleaseCreated, ReleasePlan, ReleaseRequest, StringMap};
 use peer_model::masking::Masker;
 
 /// How often a command prepares its release, if other commands keep changing the stack.
@@ -60,11 +58,6 @@ impl Proposal {
         let mut plan: ReleasePlan = client.post(&path, &self.request).await?;
 
         plan.notes.splice(..0, self.notes.iter().cloned());
-
-        // Only a deploy can prune.
-        if self.request.cause != ReleaseCause::Deploy {
-            plan.changes.retain(|it| it.action != ChangeAction::Remove);
-        }
         Ok(plan)
     }
 
@@ -103,10 +96,6 @@ impl Proposal {
             return Ok(None);
         }
 
-        // The release is valid only with `--prune`. Other errors are reported first.
-        if let Some(refusal) = plan.needs_prune.as_ref().filter(|_| plan.errors.is_empty()) {
-            return Err(plan_error(refusal));
-        }
         self.check(&plan, console)?;
 
         if options.shows_details {

@@ -92,6 +92,7 @@ async fn return_to(
         let mut proposal = derivation.prepare(client, console).await?;
         // `prepare` has set `files_of`, but the cluster needs the release that the user has named.
         proposal.request.derived_from = Some(number);
+        proposal.request.prune = true;
         options.apply_to(&mut proposal.request);
 
         // `None` means that another command has changed the stack in the meantime.

@@ -163,6 +163,13 @@ impl<'a> ReleaseWatcher<'a> {
             self.refresh().await?;
         }
 
+        // From its start, a rollback has the notes about what it must leave.
+        if self.status.summary.cause == ReleaseCause::Rollback {
+            for note in self.status.notes.clone() {
+                self.note(note, console);
+            }
+        }
+
         // A release that has started keeps its list of services.
         let names = Vec::from_iter(self.status.services.iter().map(|it| it.name.clone()));
         let mut group = ServiceGroup::new(self.options.for_services(), self.client);

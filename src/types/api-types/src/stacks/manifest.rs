@@ -18,10 +18,25 @@ pub struct Manifest {
     pub objects: Vec<ManifestObject>,
     /// The services, each after its dependencies.
     pub services: Vec<ManifestService>,
-    /// The names of services that are neither deployed nor pruned.
+    /// The names of services that are neither deployed nor pruned. Only manifests from before format
+    /// version 7 have any.
     pub disabled_services: BTreeSet<String>,
+    /// The repository that has the files.
+    pub project: Project,
     /// What a client needs to interpolate the files again. The cluster does not interpret it.
     pub source: String,
+}
+
+/// The identity of a project in Git. All fields are empty for a folder outside Git.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Project {
+    /// The repository's remotes, each as a host and a path, such as `example.com/team/shop`.
+    pub remotes: BTreeSet<String>,
+    /// The commits without a parent. A shallow clone has none.
+    pub first_commits: BTreeSet<String>,
+    /// The project's folder within the repository, with a slash at its end. Empty for the top.
+    pub folder: String,
 }
 
 /// A network of a manifest.
@@ -98,6 +113,9 @@ pub struct ManifestService {
     pub registry_auth: Option<String>,
     /// True if the client has built the image.
     pub is_built: bool,
+    /// The paths that the image declares as volumes, as far as the client knows. Only the plan's
+    /// notes use them.
+    pub image_volumes: BTreeSet<String>,
     /// The services that this one waits for, by their keys.
     pub depends_on: BTreeMap<String, Dependency>,
     /// The ID of the node that already has the data, for each unbound volume. The agent sets it.

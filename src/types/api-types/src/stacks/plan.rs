@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReleasePlan {
-    /// The changes. They include the removals that happen only with `Prune`.
+    /// The changes.
     pub changes: Vec<PlannedChange>,
     /// Lines about the decisions that the files do not show.
     pub notes: Vec<String>,
@@ -16,8 +16,6 @@ pub struct ReleasePlan {
     pub warnings: Vec<PlanWarning>,
     /// Why the cluster would refuse the release. If there is one, `changes` is incomplete.
     pub errors: Vec<PlanError>,
-    /// Why the cluster would refuse the release only because it lacks `Prune`.
-    pub needs_prune: Option<PlanError>,
 }
 
 string_enum! {

@@ -11,10 +11,10 @@ use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL
 use super::json_cursor::quoted;
 use super::volumes::{ANONYMOUS_VOLUMES_LABEL, UNBOUND_LABEL};
 use super::{
-    CANARY_LABEL, ContainerSpec, HardwareAccess, LogDriver, Mount, MountKind, PRE_START_LABEL,
-    Resources, SCHEDULE_LABEL, SHARED_LABEL, STACK_LABEL, STANDBY_LABEL, STATELESS_LABEL,
-    STOP_AFTER_DISCONNECT_LABEL, Seccomp, SecurityOptions, SelinuxLabel, ServiceSpec, SpecError,
-    TaskSpec, VOLUME_GROUP_LABEL,
+    CANARY_LABEL, ContainerSpec, HardwareAccess, LogDriver, Mount, MountKind, OWNER_LABEL,
+    PRE_START_LABEL, Resources, SCHEDULE_LABEL, SHARED_LABEL, STACK_LABEL, STANDBY_LABEL,
+    STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL, Seccomp, SecurityOptions, SelinuxLabel,
+    ServiceSpec, SpecError, TaskSpec, VOLUME_GROUP_LABEL,
 };
 use crate::stacks::{BUILT_LABEL, DEPLOY_STAMP_LABEL};
 use crate::volumes::names::is_derived;
@@ -31,7 +31,7 @@ const RESERVED_PREFIXES: [&str; 4] = [
     "com.docker.stack.",
 ];
 /// The reserved labels of a service. Each also allows the keys below it, such as `peer.route.web`.
-const SERVICE_LABELS: [&str; 18] = [
+const SERVICE_LABELS: [&str; 19] = [
     "peer.backup",
     "peer.port",
     "peer.route",
@@ -40,6 +40,7 @@ const SERVICE_LABELS: [&str; 18] = [
     BUILT_LABEL,
     CANARY_LABEL,
     DEPLOY_STAMP_LABEL,
+    OWNER_LABEL,
     PRE_START_LABEL,
     SCHEDULE_LABEL,
     SHARED_LABEL,

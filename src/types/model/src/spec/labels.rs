@@ -11,8 +11,8 @@ use super::error::MAX_WARNINGS;
 use super::jobs::schedule;
 use super::ports::options;
 use super::{
-    CANARY_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
-    ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STANDBY_LABEL, STATELESS_LABEL,
+    CANARY_LABEL, DOCKER_SOCKET_LABEL, OWNER_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL,
+    PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STANDBY_LABEL, STATELESS_LABEL,
     STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backups,
 };
 use crate::https::TLS_LABEL;
@@ -26,7 +26,7 @@ const PREFIX: &str = "peer.";
 
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
-const SERVICE_LABELS: [&str; 18] = [
+const SERVICE_LABELS: [&str; 19] = [
     backups::LABEL_PREFIX,
     CANARY_LABEL,
     "peer.canary.",
@@ -34,6 +34,7 @@ const SERVICE_LABELS: [&str; 18] = [
     DOCKER_SOCKET_LABEL,
     GPUS_LABEL,
     options::LABEL_PREFIX,
+    OWNER_LABEL,
     PRE_START_LABEL,
     PRE_START_TIMEOUT_LABEL,
     PRIVILEGED_LABEL,

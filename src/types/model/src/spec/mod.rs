@@ -76,7 +76,7 @@ pub use jobs::schedule::{
 pub use labels::node_label_warnings;
 pub use parse::{parse, parse_with_warnings, parse_without_files};
 pub use placement::{PlacementError, is_in_network};
-pub use ports::access::{PortAccess, PortAccessError, PortLabel};
+pub use ports::access::{PortAccess, PortAccessError, PortLabel, admits_more};
 pub use ports::groups::{PortGroup, group_ports, probed_ports};
 pub use ports::options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use published_port::{Protocol, PublishMode, PublishedPort};
@@ -88,10 +88,10 @@ pub use task::{
     TaskSpec,
 };
 pub use update::{FailureAction, Order, UpdateConfig};
-pub use volumes::second_writer::SecondWriter;
 pub use volumes::{
-    RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL, STANDBY_LABEL, STATELESS_LABEL, StandbyMode,
-    VOLUME_GROUP_LABEL, VolumeAccess, VolumeClaim,
+    EarlierVolumes, Location, MountedData, OWNER_LABEL, RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL,
+    STANDBY_LABEL, STATELESS_LABEL, StandbyMode, Usage, VOLUME_GROUP_LABEL, VolumeAccess,
+    VolumeClaim,
 };
 
 use std::collections::BTreeMap;

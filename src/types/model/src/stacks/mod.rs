@@ -22,11 +22,15 @@ use std::fmt;
 pub const RELEASES_SINCE: u16 = 3;
 /// Service label with the time of the release that last changed it. It is no change itself.
 pub const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";
-/// Service label that marks its image as built by a deploy. It is no change itself.
+/// Service label that marks its image as built by a deploy. Its value lists the images that the
+/// Dockerfile names, or is `true` if they are unknown. It is no change itself.
 pub const BUILT_LABEL: &str = "com.peer.stack.built";
 /// Label of a version of a secret or config that `peer secret update` or `peer config update` has
 /// created. A release does not return to an earlier version, unless its file has changed.
 pub const ROTATED_LABEL: &str = "com.peer.rotated";
+/// Label of a secret or config that a removed stack has left, because its files declared it as
+/// external.
+pub const EXTERNAL_LABEL: &str = "com.peer.stack.external";
 /// The maximum length of a stack's name. It leaves room for the names of its services.
 pub const MAX_STACK_NAME_BYTES: usize = 61;
 

@@ -188,7 +188,7 @@ impl Step {
 pub enum SpecSource {
     /// The service at this position in the manifest.
     Manifest(u32),
-    /// This revision of the service. A release with [`Cause::Undo`] has no manifest.
+    /// This revision of the service. Only a release with [`Cause::Undo`] has such steps.
     Revision(RevisionId),
 }
 
@@ -334,8 +334,26 @@ impl Release {
         )
     }
 
-    /// Returns true if the release has created or changed a service.
+    /// Returns true for an undo that creates services again. Their specs are in the manifest of the
+    /// release [`Self::files_of`].
+    pub fn restores_services(&self) -> bool {
+        let mut steps = self.steps.iter();
+        matches!(self.cause, Cause::Undo(_))
+            && steps.any(|step| matches!(step.source, SpecSource::Manifest(_)))
+    }
+
+    /// Iterates over the names of the services that the release has removed.
+    pub fn removed_services(&self) -> impl Iterator<Item = &str> {
+        let removals = self.changes.iter().filter(|it| it.verb == Verb::Remove);
+        removals.map(|change| change.name.as_str())
+    }
+
+    /// Returns true if the release has created, changed or removed a service.
     pub fn has_changed_services(&self) -> bool {
+        if self.removed_services().next().is_some() {
+            return true;
+        }
+
         self.steps.iter().any(|step| {
             matches!(
                 step.state,

@@ -3,7 +3,7 @@
 use super::{DataLoss, VolumeBinding};
 use crate::problem::{ConditionKind, NodeProblem, Subject};
 use crate::spec::STATELESS_LABEL;
-use crate::volumes::names::directory_of;
+use crate::volumes::names::{directory_of, is_anonymous_volume};
 
 impl DataLoss {
     /// Returns the problem that the node `host` reports for `volume`.
@@ -98,8 +98,15 @@ pub fn waiting_reason(volume: &str, hostname: &str, problem: &str, can_move: boo
 
 /// Names the ways to continue without the node of `volume`. The one that loses all data is last.
 pub fn recovery_advice(volume: &str) -> String {
+    // The user may not know of a volume that only the image declares.
+    let stateless = if is_anonymous_volume(volume) {
+        format!("set the service label {STATELESS_LABEL}=true if its data does not matter, ")
+    } else {
+        String::new()
+    };
+
     format!(
-        "restore a backup with `peer volume restore {volume}` or `peer volume import --replace \
+        "{stateless}restore a backup with `peer volume restore {volume}` or `peer volume import --replace \
          --node NODE {volume} FILE`, {}, or run `peer volume release {volume}` to start with an \
          empty volume",
         use_of_copy(volume)

@@ -153,14 +153,19 @@ mod tests {
             "/dev/sda",
             "/var/run/docker.sock",
             "/srv/app/php.sock",
-            "/srv/../var/log/nginx",
+            "/srv/../var/log",
         ] {
             assert_eq!(directory_volume(path), None, "{path}");
         }
         assert_eq!(directory_of("host-directory.etc"), None);
         assert_eq!(directory_of("host-directory.srv...2e..2e.etc"), None);
 
-        for path in ["/etc/letsencrypt", "/usr/local/mysql", "/var/lib/mysql"] {
+        for path in [
+            "/etc/letsencrypt",
+            "/tmp/db",
+            "/var/lib/mysql",
+            "/var/log/app",
+        ] {
             assert!(directory_volume(path).is_some(), "{path}");
         }
     }

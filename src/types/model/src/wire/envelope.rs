@@ -26,7 +26,7 @@ use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
 use features::{
-    API_PORT, FeatureRule, MAINTENANCE, RELEASES, binding_feature, client_feature,
+    API_PORT, FeatureRule, MAINTENANCE, RELEASES, ReleaseFeature, binding_feature, client_feature,
     revision_feature, service_feature,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -224,7 +224,7 @@ record_kinds! {
     65 => Receiver(name), version 1, Feature::BASE;
     66 => Incidents(receiver), version 1, Feature::BASE;
     70 => Stack(name), version 1, RELEASES;
-    71 => Release(stack, number), version 1, RELEASES;
+    71 => Release(stack, number), version 1, ReleaseFeature;
     72 => ReleasePart(id), version 1, RELEASES;
     73 => Deletion(id), version 1, RELEASES;
     74 => Leftover(data), version 1, RELEASES;

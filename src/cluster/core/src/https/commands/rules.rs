@@ -167,7 +167,7 @@ pub fn unguarded_warning(old: &[Route], new: &[Route]) -> Option<Warning> {
 }
 
 /// Returns true if `route` gets some of the requests that `outer` would get without it.
-fn overrides(route: &Route, outer: &Route) -> bool {
+pub fn overrides(route: &Route, outer: &Route) -> bool {
     let is_below = |path: &str, prefix: &str| strip_path_prefix(path, prefix).is_some();
     if route.host == outer.host {
         return is_below(&route.path, &outer.path);

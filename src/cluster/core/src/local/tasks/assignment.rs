@@ -19,9 +19,11 @@ use peer_model::ids::ServiceId;
 use peer_model::record::Key;
 use peer_model::secrets::{ResolvedFile, ResolvedNetwork};
 use peer_model::services::Service;
-use peer_model::spec::{PublishMode, ServiceSpec};
+use peer_model::spec::{EarlierVolumes, PublishMode, ServiceSpec};
 use peer_model::tasks::{Task, TaskStatus};
 use peer_model::time::Now;
+use peer_model::volumes::Bindings;
+use peer_model::volumes::names::anonymous_volume;
 use peer_store::Store;
 use std::sync::Arc;
 
@@ -150,7 +152,7 @@ impl LocalTasks {
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
             volumes: exclusive_volumes,
-            anonymous_volumes: anonymous_volumes(latest_spec, stored_status),
+            anonymous_volumes: anonymous_volumes(latest_spec, stored_status, task, store, specs),
             volume_owner: volume_owner(service, current_spec),
             stored_status: stored_status.cloned(),
         };
@@ -235,6 +237,9 @@ impl LocalTasks {
 fn anonymous_volumes(
     spec: Option<&Arc<ServiceSpec>>,
     status: Option<&TaskStatus>,
+    task: &Task,
+    store: &Store,
+    specs: &SpecCache,
 ) -> AnonymousVolumes {
     if !spec.is_some_and(|spec| spec.keeps_anonymous_volumes()) {
         return AnonymousVolumes::Disposable;
@@ -243,7 +248,30 @@ fn anonymous_volumes(
     let paths = status.map(|status| status.anonymous_volumes.clone());
     AnonymousVolumes::Kept {
         known_paths: paths.unwrap_or_default(),
+        earlier: earlier_volumes(task, store, specs).unwrap_or_default(),
     }
+}
+
+/// Returns the data of the last task that has run before `task`. The task of a hook or a command
+/// follows those of its owner.
+fn earlier_volumes(task: &Task, store: &Store, specs: &SpecCache) -> Option<EarlierVolumes> {
+    let service = store.service(task.service)?;
+    let others = store.tasks_of(service.owner.unwrap_or(service.id));
+
+    let (last, status) = others
+        .filter(|other| other.id != task.id && other.created <= task.created)
+        .filter_map(|other| Some((other, store.status_of(other)?)))
+        .filter(|(_, status)| status.has_run())
+        .max_by_key(|(other, _)| other.created)?;
+    let spec = specs.get(last.revision)?;
+
+    let mut bound = store.anonymous_volumes(&spec.name);
+    let paths = &status.anonymous_volumes;
+    let used = Vec::from_iter(paths.iter().map(|path| anonymous_volume(&spec.name, path)));
+    // The leader also binds the volume of a task that is then rejected.
+    bound.retain(|name| used.contains(name) || store.volume(name).is_some_and(|it| !it.is_unused));
+
+    Some(EarlierVolumes::new(spec, paths, bound))
 }
 
 /// For the task of a pre-start hook or a one-off command, returns its *owner*: the service that it

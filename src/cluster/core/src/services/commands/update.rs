@@ -54,14 +54,7 @@ impl ServiceValidator<'_> {
 
         // Check the spec against the other records: objects, volumes, routes and ports.
         self.check_references(&spec, old_spec, new_object)?;
-        warnings.extend(check_writers(
-            &spec,
-            old_spec,
-            self.store,
-            self.specs,
-            self.keyring,
-            &self.nodes,
-        )?);
+        check_writers(&spec, old_spec, self.companions, self.owners())?;
         check_data(&spec, Some(&service), self.store, self.specs)?;
         standby::nodes::check_label(&spec, old_spec, Some(&service), self.store, &self.nodes)?;
         // If the spec declares that its data does not matter, its volumes are no longer tied to a

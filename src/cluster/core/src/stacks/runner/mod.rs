@@ -29,6 +29,7 @@ use super::history::{self, History};
 use super::storage::{self, stack_record};
 use super::trial::Trial;
 use super::writer::Writer;
+use super::{notes, undo};
 use crate::cluster::{Changes, ClusterState};
 use crate::controller::Context;
 use crate::io::RequestError;
@@ -91,7 +92,7 @@ impl Runner {
         now: MonoTime,
     ) -> Result<Self, RequestError> {
         let draft = match release.cause {
-            Cause::Undo(_) => Draft::default(),
+            Cause::Undo(_) => undo::draft_of(release, cluster)?,
             _ => storage::open_draft(release.id, cluster)?,
         };
 
@@ -402,7 +403,7 @@ fn report_empty_rollback(release: &mut Release) {
     let is_skipped = |step: &peer_model::stacks::Step| matches!(step.state, StepState::Skipped(_));
     let is_empty = !release.steps.is_empty() && release.steps.iter().all(is_skipped);
 
-    if is_empty && release.failures.is_empty() {
+    if is_empty && release.to_prune.is_empty() && release.failures.is_empty() {
         release.add_failure(Failure {
             message: "no service was rolled back".to_owned(),
             ..Failure::default()
@@ -445,6 +446,10 @@ fn prune(writer: &mut Writer<'_>) -> Decision {
                 .add_failure(super::Refusal::from(error).into());
             return Decision::End(Outcome::Failed);
         }
+    }
+
+    for note in notes::about_new_volumes(writer.release, writer.cluster()) {
+        writer.release.add_note(note);
     }
 
     if writer.release.options.is_detached {

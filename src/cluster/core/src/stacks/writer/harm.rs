@@ -5,6 +5,7 @@
 //! data.
 
 use crate::cluster::ClusterState;
+use crate::volumes::hidden::SpecChange;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::services::progress::RolloutVerdict;
@@ -21,6 +22,8 @@ pub enum Harm {
     ResumesSchedule,
     /// The earlier image would run on data that the new image may have upgraded.
     DowngradesData,
+    /// The earlier spec has other data at a path to which the service has written since.
+    ReplacesData,
 }
 
 impl Harm {
@@ -41,11 +44,11 @@ impl Harm {
             return Some(Self::ResumesSchedule);
         }
 
-        // The rule for data applies only to images from elsewhere, such as a database. An image
-        // that a deploy builds is the user's own application, and may be rolled back.
-        let has_new_image = current.task.container.image != earlier.task.container.image;
-        let is_built = current.labels.contains_key(BUILT_LABEL);
-        if has_new_image && !is_built && has_run_on_volume(service, cluster) {
+        let change = SpecChange::new(Some(service), earlier, &cluster.store, &cluster.specs);
+        if change.replaced_data().is_some() {
+            return Some(Self::ReplacesData);
+        }
+        if may_upgrade_data(earlier, current) && has_run_on_volume(service, cluster) {
             return Some(Self::DowngradesData);
         }
         None
@@ -62,8 +65,28 @@ impl Harm {
             Self::RepeatsWork => "its earlier revision must not run again",
             Self::ResumesSchedule => "it must stay suspended",
             Self::DowngradesData => "its new image may have upgraded the data in its volume",
+            Self::ReplacesData => "its earlier revision mounts other data",
         }
     }
+
+    /// Returns true if the service may be the one that the operator wanted to roll back, so that the
+    /// release must not report a success.
+    pub fn fails_release(self) -> bool {
+        matches!(self, Self::DowngradesData | Self::ReplacesData)
+    }
+}
+
+/// Returns true if the image of `new` may change files so that the image of `old` cannot read them.
+///
+/// That is not expected of files that several tasks share, such as uploads. Nor is it expected of
+/// the user's own code, so two built images differ only if their Dockerfiles name other images.
+pub fn may_upgrade_data(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    if old.task.container.image == new.task.container.image || new.shares_volumes() {
+        return false;
+    }
+
+    let bases = new.labels.get(BUILT_LABEL);
+    bases.is_none() || bases != old.labels.get(BUILT_LABEL)
 }
 
 fn is_suspended(spec: &ServiceSpec) -> bool {
@@ -118,14 +141,17 @@ fn repeats_work(
     })
 }
 
-/// Returns true if the current image may have written to a bound volume. An image whose update has
+/// Returns true if the current image may have written to lasting data. An image whose update has
 /// failed counts as not having done so: that is how a database refuses files that it cannot upgrade.
-fn has_run_on_volume(service: &Service, cluster: &ClusterState) -> bool {
+pub fn has_run_on_volume(service: &Service, cluster: &ClusterState) -> bool {
     let store = &cluster.store;
 
     let tasks = store.tasks_of(service.id);
     let mut claims = tasks.flat_map(|task| cluster.specs.claims(task, store));
-    if !claims.any(|claim| store.volume(&claim.name).is_some()) {
+    let has_bound_data = claims.any(|claim| claim.binds() && store.volume(&claim.name).is_some());
+
+    let spec = cluster.specs.get(service.current);
+    if !has_bound_data && !spec.is_some_and(|spec| spec.is_sole_writer_of_remote_volume()) {
         return false;
     }
 

@@ -9,6 +9,7 @@ mod restore;
 mod services;
 mod versions;
 
+pub use harm::{has_run_on_volume, may_upgrade_data};
 pub use versions::split_suffix;
 
 use super::draft::Draft;

@@ -301,13 +301,7 @@ impl Writer<'_> {
             return Ok(());
         }
 
-        let relabelled = ObjectSpec {
-            labels: Some(labels),
-            ..serde_json::from_str(&stored.spec_json).unwrap_or_default()
-        };
-        let spec_json = json!(relabelled).to_string();
-        let store = &self.cluster().store;
-        let write = secrets::update(kind, version.id, None, spec_json, store, self.now)?;
+        let write = secrets::relabel(stored, labels, &self.cluster().store, self.now)?;
 
         self.apply(write, change(Verb::Update, kind, &version.name), part)?;
         self.describe(ChangeAction::Update, kind, &object.name, "labels changed");

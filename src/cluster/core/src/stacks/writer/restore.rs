@@ -3,8 +3,10 @@
 use super::Writer;
 use super::harm::Harm;
 use super::services::{api_spec, canonical_json, open_revision, service_change};
+use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use crate::services::commands::ServiceValidator;
+use crate::services::guards::{KeptGuard, kept_guards};
 use peer_api_types::{ChangeAction, ServiceSpec};
 use peer_model::jobs::PreStartState;
 use peer_model::probes;
@@ -93,8 +95,12 @@ impl Writer<'_> {
     pub(super) fn restore(
         &mut self,
         old: &Service,
-        spec: ServiceSpec,
+        mut spec: ServiceSpec,
     ) -> Result<Restoration, RequestError> {
+        let ClusterState { store, specs, .. } = self.cluster();
+        let guards = kept_guards(old, &parse_without_files(spec.clone())?, store, specs);
+        self.keep_guards(guards, &mut spec);
+
         let differences = self.differences_from(old.id, old.current, &spec)?;
         if differences.is_empty() {
             return Ok(Restoration::Needless(old.current));
@@ -109,7 +115,7 @@ impl Writer<'_> {
         let (spec_json, _) = canonical_json(&spec)?;
         self.check_permitted(&spec_json)?;
 
-        let mut validator = ServiceValidator::new(self.trial.cluster);
+        let mut validator = ServiceValidator::for_release(self.trial.cluster);
         validator.skip_hooks();
         // `None` after the id makes the write unconditional: there is no version to compare.
         let write = match target {
@@ -130,6 +136,17 @@ impl Writer<'_> {
             revision: self.record_of(name)?.current,
             from: old.current,
         })
+    }
+
+    /// Adds the labels of `guards` to an earlier `spec`, each with a note.
+    pub(super) fn keep_guards(&mut self, guards: Vec<KeptGuard>, spec: &mut ServiceSpec) {
+        for guard in guards {
+            self.release.add_note(format!(
+                "{} stays restricted, because a rollback never widens access; to change that, deploy",
+                guard.subject
+            ));
+            spec.labels_mut().insert(guard.key, guard.value);
+        }
     }
 
     /// Returns the revision to which an undo returns the service `name`, which a rollback has just

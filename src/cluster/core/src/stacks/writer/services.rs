@@ -7,6 +7,7 @@ use crate::cluster::ClusterState;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::services::commands::ServiceValidator;
+use crate::services::guards::tightened_routes;
 use crate::stacks::plan::service_part;
 use crate::stacks::{Deployed, Refusal};
 use crate::trust::sealing::{auth_context, open_spec};
@@ -162,7 +163,8 @@ impl Writer<'_> {
 
         labels.insert(DEPLOY_STAMP_LABEL.to_owned(), stamp);
         if entry.is_built {
-            labels.insert(BUILT_LABEL.to_owned(), true.to_string());
+            let bases = labels.entry(BUILT_LABEL.to_owned());
+            bases.or_insert_with(|| true.to_string());
         }
     }
 
@@ -173,15 +175,22 @@ impl Writer<'_> {
     ) -> Result<StepState, RequestError> {
         let name = entry.name();
         let is_rollback = self.release.cause.is_rollback();
-        if is_rollback && Harm::is_done_by_creating(&parse_without_files(spec.clone())?) {
-            return Ok(self.step_after(Restoration::Harmful(Harm::RepeatsWork), name));
+        if is_rollback {
+            let parsed = parse_without_files(spec.clone())?;
+            if Harm::is_done_by_creating(&parsed) {
+                return Ok(self.step_after(Restoration::Harmful(Harm::RepeatsWork), name));
+            }
+
+            let ClusterState { store, specs, .. } = self.cluster();
+            let guards = tightened_routes(&parsed.routes, store, specs);
+            self.keep_guards(guards, &mut spec);
         }
 
         self.mark(&mut spec, entry);
         let (spec_json, warnings) = canonical_json(&spec)?;
         self.check_permitted(&spec_json)?;
 
-        let mut validator = ServiceValidator::new(self.trial.cluster);
+        let mut validator = ServiceValidator::for_release(self.trial.cluster);
         if is_rollback {
             validator.skip_hooks();
         }
@@ -204,7 +213,7 @@ impl Writer<'_> {
         let auth = entry.registry_auth.clone();
         self.check_permitted(&spec_json)?;
 
-        let mut validator = ServiceValidator::new(self.trial.cluster);
+        let mut validator = ServiceValidator::for_release(self.trial.cluster);
         let write = validator.update(old.id, None, spec_json, auth, None, self.now)?;
         self.apply_service(write.warn(warnings), Verb::Update, entry)
     }
@@ -305,20 +314,21 @@ impl Writer<'_> {
         };
 
         let reason = harm.reason();
-        let message = format!("service {name} was not rolled back, because {reason}");
-        let hint = format!("to roll it back anyway: peer service rollback {name}");
+        let hint = match harm {
+            Harm::ReplacesData => "deploy files that have its current mounts".to_owned(),
+            _ => format!("to roll it back anyway: peer service rollback {name}"),
+        };
 
-        // A server that keeps its new image may be the one that the operator wanted to revert, so
-        // only that harm fails the release.
-        if harm == Harm::DowngradesData {
+        self.release.add_note(format!(
+            "the rollback leaves service {name} as it is, because {reason}; {hint}"
+        ));
+        if harm.fails_release() {
             self.release.add_failure(Failure {
                 service: name.to_owned(),
-                message,
+                message: format!("service {name} was not rolled back, because {reason}"),
                 hint,
                 ..Failure::default()
             });
-        } else {
-            self.release.add_note(format!("{message}; {hint}"));
         }
         StepState::Skipped(reason.to_owned())
     }

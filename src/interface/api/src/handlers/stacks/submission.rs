@@ -47,7 +47,6 @@ pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
     response.notes = plan.notes;
     response.warnings.extend(plan.warnings);
     response.errors = plan.refusals.into_iter().map(plan_error).collect();
-    response.needs_prune = plan.needs_prune.map(plan_error);
     response::ok(&response)
 }
 

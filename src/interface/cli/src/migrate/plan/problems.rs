@@ -244,8 +244,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns a problem if an earlier service in this group runs the same program on a volume of
-    /// `service`. peer refuses such a second instance.
+    /// Returns a problem if an earlier service in this group writes to the data of `service`.
+    /// peer refuses such a second writer.
     fn second_instance_problem(&self, service: &ServicePlan) -> Option<String> {
         self.services
             .iter()

@@ -18,11 +18,10 @@ impl ServicePlan {
     /// Returns why peer would refuse this service after `earlier`, which moves with it.
     pub fn second_instance_of(&self, earlier: &Self) -> Option<String> {
         let parsed = self.parsed.as_ref()?;
-        let volume = parsed.conflicting_volume(earlier.parsed.as_ref()?)?;
+        let data = parsed.second_writer(earlier.parsed.as_ref()?)?;
 
         Some(format!(
-            "{} runs the same program on the volume {volume}, which peer refuses: if that is \
-             intended, set the service label {}=true",
+            "{} writes to {data} too, which peer refuses: if they can share the files, set the service label {}=true",
             earlier.name,
             model::SHARED_LABEL
         ))
@@ -34,7 +33,7 @@ impl ServicePlan {
             volume_sources(&other.spec).find(|volume| self.volumes.contains(*volume))
         {
             return Some(format!(
-                "peer's service {} also mounts the volume {volume}: remove it",
+                "peer's service {} also mounts the volume {volume}: give one of them another volume",
                 other.name()
             ));
         }
@@ -47,7 +46,7 @@ impl ServicePlan {
             .filter(|port| port.published() != 0)
             .find(|port| used_ports.iter().any(|used| ports_conflict(port, used)))?;
         Some(format!(
-            "peer's service {} already publishes port {}: remove it",
+            "peer's service {} already publishes port {}: give one of them another port",
             other.name(),
             port.published()
         ))

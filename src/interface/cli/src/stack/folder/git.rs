@@ -101,7 +101,7 @@ fn parse_paths(dir: &Path, output: &[u8]) -> Vec<PathBuf> {
 }
 
 /// Runs Git in `dir`, for the file `name` or for all. Returns its output if it succeeds.
-fn run(dir: &Path, args: &[&str], name: Option<&OsStr>) -> Option<Vec<u8>> {
+pub fn run(dir: &Path, args: &[&str], name: Option<&OsStr>) -> Option<Vec<u8>> {
     let mut command = Command::new("git");
     command.arg("--literal-pathspecs").args(args);
     if let Some(name) = name {

@@ -172,8 +172,7 @@ fn pruned_error(status: &ReleaseStatus) -> Option<CliError> {
     }
 
     Some(CliError::new(format!(
-        "a rollback does not restore what --prune has removed: {}; deploy the previous files with \
-         --prune",
+        "the deploy has removed {}: to return to the earlier services, run `peer stack rollback`",
         names.join(", ")
     )))
 }

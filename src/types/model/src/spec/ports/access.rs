@@ -165,6 +165,21 @@ impl PortAccess {
     }
 }
 
+/// Returns true if `networks` has an address outside `limit`. An empty list stands for all.
+pub fn admits_more<'a>(
+    networks: impl IntoIterator<Item = &'a IpNet>,
+    limit: impl IntoIterator<Item = &'a IpNet>,
+) -> bool {
+    let limit = Vec::from_iter(limit);
+    if limit.is_empty() {
+        return false;
+    }
+
+    let networks = Vec::from_iter(networks);
+    let is_covered = |network: &&IpNet| limit.iter().any(|outer| outer.contains(*network));
+    networks.is_empty() || !networks.iter().all(is_covered)
+}
+
 /// Returns true if `networks` is empty, or if one of them contains `ip`.
 fn matches_list(networks: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
     // A dual-stack socket reports IPv4 addresses in their IPv6 form.

@@ -12,19 +12,22 @@
 //! An *owned job* runs a pre-start hook or a one-off command for a service, which is its *owner*.
 //!
 //! `storage` classifies one mount, `claims` derives a task's claims, and `writers` refuses several
-//! writers of the same data.
+//! writers of the same data. `data` compares the mounts of different specs, and `earlier` those of
+//! successive containers.
 //!
 //! The [crate's documentation](crate#terms) defines *slot*, *revision* and *at-most-once*.
 
 mod claims;
-pub(crate) mod hidden;
+mod data;
+mod earlier;
 mod mounted;
-pub(crate) mod second_writer;
 mod standby;
 mod storage;
 mod writers;
 
 pub use claims::{VolumeAccess, VolumeClaim};
+pub use data::{Location, MountedData, Usage};
+pub use earlier::EarlierVolumes;
 pub use standby::{STANDBY_LABEL, StandbyMode};
 pub(super) use writers::check_storage;
 
@@ -38,6 +41,9 @@ use storage::Storage;
 
 /// With `true`, several tasks or services may write to the service's volumes.
 pub const SHARED_LABEL: &str = "peer.volume.shared";
+/// The stacks, separated by commas, that own volumes or host directories to which the service
+/// writes. Without it, only a stack's own services can write to its data.
+pub const OWNER_LABEL: &str = "peer.volume.owner";
 /// With `true`, the data of the service does not matter, so its volumes are not bound to a node.
 /// `true` or `false` also decides whether the service gets provisional replicas and is rebalanced.
 /// It can be a label of one volume too.
@@ -80,6 +86,17 @@ impl ServiceSpec {
         self.flag_label(SHARED_LABEL) == Some(true)
     }
 
+    /// Returns true if the operator allows the service to write to the data of `stack`.
+    pub fn names_owner(&self, stack: &str) -> bool {
+        let owners = self.labels.get(OWNER_LABEL);
+        owners.is_some_and(|owners| owners.split(',').any(|owner| owner.trim() == stack))
+    }
+
+    /// Returns true if both services belong to one stack.
+    pub fn is_in_stack_of(&self, other: &ServiceSpec) -> bool {
+        self.stack().is_some() && self.stack() == other.stack()
+    }
+
     /// Returns true if the tasks of the service run on every eligible node.
     pub fn is_global(&self) -> bool {
         matches!(self.mode, Mode::Global | Mode::GlobalJob)
@@ -100,6 +117,8 @@ impl ServiceSpec {
     /// Returns true if the anonymous volumes are bound, and pass from each task to the next.
     ///
     /// Tasks that run side by side are interchangeable, so theirs are deleted with their container.
+    /// So are those of a job that mounts none itself. Such a job often uses the image of a database
+    /// for its client alone.
     pub fn keeps_anonymous_volumes(&self) -> bool {
         if self.is_labelled_stateless() {
             return false;
@@ -108,7 +127,16 @@ impl ServiceSpec {
             return true;
         }
 
+        if self.mode.is_job() {
+            return self.has_one_slot() && self.anonymous_mounts().next().is_some();
+        }
         matches!(self.mode, Mode::Replicated(0 | 1)) && self.canary.is_none()
+    }
+
+    /// Iterates over the anonymous volumes that the spec itself mounts, and whose data could matter.
+    pub fn anonymous_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let mounts = self.task.container.mounts.iter();
+        mounts.filter(|mount| mount.is_anonymous_data())
     }
 
     /// Returns true if an anonymous volume at `path` in the container has data that could matter.

@@ -3,9 +3,7 @@
 use super::STATELESS_LABEL;
 use crate::spec::{Mount, MountKind};
 use crate::volumes::is_valid_volume_name;
-use crate::volumes::names::{
-    belongs_to_machine, clean_path, directory_volume, is_socket, is_temporary_path,
-};
+use crate::volumes::names::{belongs_to_machine, clean_path, directory_volume, is_socket};
 use serde_json::Value;
 
 /// File system types of the local driver whose data every node can reach.
@@ -103,7 +101,7 @@ impl Mount {
 
     /// Returns true if the mount is an anonymous volume with data that could matter.
     pub fn is_anonymous_data(&self) -> bool {
-        self.writes_to(Storage::Anonymous) && !is_temporary_path(&self.target)
+        self.writes_to(Storage::Anonymous)
     }
 
     /// Returns true if the mount's target is `path`.
@@ -125,7 +123,7 @@ impl Mount {
     }
 
     /// Returns the file system type in the options of the volume's driver, or an empty string.
-    fn file_system(&self) -> &str {
+    pub(super) fn file_system(&self) -> &str {
         self.volume_option("/DriverConfig/Options/type")
             .unwrap_or_default()
     }

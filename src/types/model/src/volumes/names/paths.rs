@@ -31,7 +31,6 @@ const MACHINE_TREES: &[&str] = &[
     "/run",
     "/sbin",
     "/sys",
-    "/tmp",
     "/usr/bin",
     "/usr/lib",
     "/usr/lib64",
@@ -46,9 +45,7 @@ const MACHINE_TREES: &[&str] = &[
     "/var/lib/docker",
     "/var/lib/peer",
     "/var/lock",
-    "/var/log",
     "/var/run",
-    "/var/tmp",
 ];
 
 /// Directories that belong to the machine, although an application can keep its data below them.
@@ -58,15 +55,18 @@ const MACHINE_PARENTS: &[&str] = &[
     "/home",
     "/opt",
     "/root",
+    "/tmp",
     "/usr",
     "/usr/local",
     "/usr/share",
     "/usr/src",
     "/var",
     "/var/lib",
+    "/var/log",
+    "/var/tmp",
 ];
 
-/// Trees in a container whose content does not have to outlive it.
+/// Trees in a container whose content does not have to outlive it, unless the spec mounts them.
 const TEMPORARY_TREES: &[&str] = &[
     "/dev",
     "/run",

@@ -10,6 +10,8 @@ use crate::trust::grant::GRANTS_SINCE;
 use crate::volumes::DERIVED_VOLUMES_SINCE;
 use crate::volumes::standby::{STANDBY_SINCE, StandbySupport};
 use crate::wire::codec;
+use crate::wire::version::Feature;
+use peer_api_types::Project;
 use serde::de;
 
 impl Value {
@@ -49,6 +51,10 @@ impl Value {
                     bytes: codec::encode_nested(&entry.stack),
                 })
             }
+            Value::Leftover(leftover) if leftover.project != Project::default() => Some(RawValue {
+                version: Feature::LATEST.since,
+                bytes: codec::encode_nested(&leftover.project),
+            }),
             _ => None,
         }
     }
@@ -87,6 +93,10 @@ impl Value {
             Value::Audit(entry) | Value::AccessAudit(entry) => {
                 let rest = read_appended(&extension.bytes, &mut entry.stack);
                 (GRANTS_SINCE, rest)
+            }
+            Value::Leftover(leftover) => {
+                let rest = read_appended(&extension.bytes, &mut leftover.project);
+                (Feature::LATEST.since, rest)
             }
             _ => return Some(extension),
         };

@@ -5,6 +5,7 @@ use crate::spec::{
     self, DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, ROUTE_LABEL_PREFIX, RULES_SINCE, Route,
     STANDBY_LABEL,
 };
+use crate::stacks::Release;
 use crate::trust::access::ApiClient;
 use crate::trust::grant::GRANTS_SINCE;
 use crate::volumes::standby::STANDBY_SINCE;
@@ -34,6 +35,19 @@ pub(super) const RELEASES: Feature = Feature {
     name: "a release of a stack",
     since: crate::stacks::RELEASES_SINCE,
 };
+
+/// The feature of a release, whose record is boxed.
+pub(super) struct ReleaseFeature;
+
+impl FeatureRule<Box<Release>> for ReleaseFeature {
+    fn feature_of(&self, release: &Box<Release>) -> Feature {
+        // An older leader has no manifest for an undo, and so cannot create a service in it.
+        if release.restores_services() {
+            return Feature::LATEST;
+        }
+        RELEASES
+    }
+}
 
 /// An older agent would start a task on an empty volume, or on a former primary.
 const STANDBY: Feature = Feature {

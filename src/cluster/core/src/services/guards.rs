@@ -1,0 +1,170 @@
+//! The restrictions of routes and ports that a rollback must keep.
+//!
+//! Invariant: a request that a login or a list of networks refuses before a rollback is refused
+//! after it too. Only an update can lift such a restriction.
+
+use crate::cluster::SpecCache;
+use crate::https::commands::rules::overrides;
+use crate::stacks::split_suffix;
+use peer_model::services::Service;
+use peer_model::spec::{PortLabel, PortOptions, Route, RouteRules, ServiceSpec, admits_more};
+use peer_store::Store;
+
+/// A service label that keeps a restriction in force.
+pub struct KeptGuard {
+    /// What it restricts, such as `port 5432`.
+    pub subject: String,
+    pub key: String,
+    pub value: String,
+}
+
+impl KeptGuard {
+    fn of_route(route: &Route) -> Self {
+        Self {
+            subject: format!("the route for {}", route.address()),
+            key: route.label_key(),
+            value: route.to_string(),
+        }
+    }
+}
+
+/// Returns the labels that `earlier` needs so that the return of `service` to it widens no access.
+pub fn kept_guards(
+    service: &Service,
+    earlier: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> Vec<KeptGuard> {
+    let mut guards = tightened_routes(&earlier.routes, store, specs);
+    guards.extend(needed_routes(service, &earlier.routes, store, specs));
+
+    if let Some(current) = specs.get(service.current) {
+        guards.extend(tightened_ports(current, earlier));
+    }
+    guards
+}
+
+/// Returns those of the returning `routes` that lack a restriction of the route which now gets their
+/// requests, each with that restriction.
+pub fn tightened_routes(routes: &[Route], store: &Store, specs: &SpecCache) -> Vec<KeptGuard> {
+    let mut guards = Vec::new();
+
+    for route in routes.iter().filter(|route| route.proxy().is_some()) {
+        let in_force = specs.all_routes(store).map(|(_, route)| route);
+        let Some(current) = receiver_of(route, in_force) else {
+            continue;
+        };
+
+        let rules = tighten(&route.rules, &current.rules);
+        if rules != route.rules {
+            let route = Route {
+                rules,
+                ..route.clone()
+            };
+            guards.push(KeptGuard::of_route(&route));
+        }
+    }
+    guards
+}
+
+/// Returns the routes of `service` that must stay when it gets the routes `remaining`, because a
+/// route with fewer restrictions would get their requests.
+pub fn needed_routes(
+    service: &Service,
+    remaining: &[Route],
+    store: &Store,
+    specs: &SpecCache,
+) -> Vec<KeptGuard> {
+    let mut guards = Vec::new();
+
+    for route in specs.routes(service) {
+        if remaining.iter().any(|it| it.address() == route.address()) {
+            continue;
+        }
+
+        let others = specs.all_routes(store);
+        let others = others.filter(|(other, _)| other.id != service.id);
+        let after = others.map(|(_, route)| route).chain(remaining);
+        let Some(next) = receiver_of(route, after).filter(|next| next.proxy().is_some()) else {
+            continue;
+        };
+
+        if tighten(&next.rules, &route.rules) != next.rules {
+            // A remaining route for another address may have this one's name.
+            let mut route = route.clone();
+            if remaining.iter().any(|other| other.name == route.name) {
+                route.name = route.address().to_string();
+            }
+            guards.push(KeptGuard::of_route(&route));
+        }
+    }
+    guards
+}
+
+/// Returns the one of `routes` that gets the requests for the address of `route`: an exact host
+/// comes before a wildcard, and a long path before a short one.
+fn receiver_of<'a>(route: &Route, routes: impl Iterator<Item = &'a Route>) -> Option<&'a Route> {
+    let candidates = routes.filter(|other| overrides(route, other));
+    candidates.max_by_key(|other| {
+        let is_exact = other.host == route.host;
+        (is_exact, other.path.len(), other.rules.protection())
+    })
+}
+
+/// Returns `rules`, changed so that they refuse every request that `current` refuses.
+fn tighten(rules: &RouteRules, current: &RouteRules) -> RouteRules {
+    let mut result = rules.clone();
+
+    // A route always uses the newest version of its users.
+    let users_of = |rules: &RouteRules| Some(split_suffix(rules.basic_auth.as_ref()?).0.to_owned());
+    if current.basic_auth.is_some() && users_of(rules) != users_of(current) {
+        result.basic_auth.clone_from(&current.basic_auth);
+    }
+    if current.forward_auth.is_some() {
+        result.forward_auth.clone_from(&current.forward_auth);
+    }
+    if admits_more(&rules.allow, &current.allow) {
+        result.allow.clone_from(&current.allow);
+    }
+    result
+}
+
+/// Returns the labels of the ports that both specs publish, and that `current` restricts further.
+fn tightened_ports(current: &ServiceSpec, earlier: &ServiceSpec) -> Vec<KeptGuard> {
+    let mut guards = Vec::new();
+
+    for port in &earlier.ports {
+        // A port of the container can have moved to another number.
+        let ports = current.ports.iter();
+        let mut ports = ports.filter(|other| other.protocol == port.protocol);
+        let same_number = ports
+            .clone()
+            .find(|other| other.published == port.published && port.published != 0);
+        let Some(other) = same_number.or_else(|| ports.find(|it| it.target == port.target)) else {
+            continue;
+        };
+        let access = current.port_access(other);
+
+        let mut label = PortLabel::from_labels(&earlier.labels, port.published, port.target);
+        let before = label.access.clone();
+        if admits_more(&before.listen, &access.listen) {
+            label.access.listen = access.listen;
+        }
+        if admits_more(&before.allow, &access.allow) {
+            label.access.allow = access.allow;
+        }
+
+        if label.access != before {
+            let number = match port.published {
+                0 => port.target,
+                number => number,
+            };
+            guards.push(KeptGuard {
+                subject: format!("port {number}"),
+                key: PortOptions::label_key(port.published, port.target),
+                value: label.to_string(),
+            });
+        }
+    }
+    guards
+}

@@ -1,0 +1,233 @@
+//! Tests of the deploys that would hide a service's data, or give it to another project.
+
+use super::*;
+
+pub fn volume(source: &str, target: &str) -> Json {
+    let options = json!({"Labels": {spec::STACK_LABEL: STACK}});
+    json!({"Type": "volume", "Source": source, "Target": target, "VolumeOptions": options})
+}
+
+fn directory(source: &str, target: &str) -> Json {
+    json!({"Type": "bind", "Source": source, "Target": target})
+}
+
+fn anonymous(target: &str) -> Json {
+    json!({"Type": "volume", "Target": target})
+}
+
+pub fn with_mounts(mut service: Json, mounts: &[Json]) -> Json {
+    service["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!(mounts);
+    service
+}
+
+fn database(image: &str, mounts: &[Json]) -> Json {
+    manifest(&[with_mounts(service("db", image), mounts)])
+}
+
+impl Fixture {
+    fn declare_volumes(&mut self, image: &str, paths: &[&str]) {
+        let paths = paths.iter().map(|path| (*path).to_owned()).collect();
+        let images = &mut self.engines.nodes[0].image_volumes;
+        images.insert(image.to_owned(), paths);
+    }
+
+    /// Returns the paths of the anonymous volumes of the one task of `db` that should run.
+    fn anonymous_paths(&self) -> Vec<String> {
+        let store = self.cluster.store(0);
+        let mut tasks = store.tasks_of(self.id("db"));
+        let task = tasks.find(|task| task.desired.is_live()).unwrap();
+        store.status_of(task).unwrap().anonymous_volumes.clone()
+    }
+}
+
+/// The oracle puts a file at each mounted path, and looks for it under the same path afterwards.
+#[test]
+fn change_of_mounts_is_accepted_only_if_each_path_keeps_its_files() {
+    let layouts = [
+        vec![],
+        vec![volume("shop_a", "/d")],
+        vec![volume("shop_b", "/d")],
+        vec![volume("shop_a", "/e")],
+        vec![volume("shop_a", "/d"), volume("shop_b", "/e")],
+        vec![volume("shop_b", "/d"), volume("shop_a", "/e")],
+        vec![volume("shop_a", "/d"), volume("shop_b", "/d/x")],
+        vec![directory("/srv/a", "/d")],
+        vec![directory("/srv/b", "/d")],
+        vec![directory("/srv/a/x", "/d/x")],
+        vec![directory("/srv/a", "/d"), directory("/srv/a/x", "/d/x")],
+        vec![directory("/var/log/a", "/d")],
+        vec![anonymous("/d")],
+        vec![json!({"Type": "tmpfs", "Target": "/d"})],
+    ];
+    let place_of = |path: &str, mounts: &[Json]| {
+        let target = |mount: &Json| mount["Target"].as_str().unwrap().to_owned();
+        let containing = mounts.iter().filter(|it| path.starts_with(&target(it)));
+        let mount = containing.max_by_key(|it| target(it).len())?;
+
+        let source = mount["Source"].as_str().unwrap_or("anonymous");
+        (mount["Type"] != "tmpfs").then(|| format!("{source}{}", &path[target(mount).len()..]))
+    };
+
+    for old in &layouts {
+        for new in &layouts {
+            let mut fixture = Fixture::new();
+            fixture.deploy(&database("db:1", old));
+
+            // An anonymous volume passes to the next task unless a mount takes its path.
+            let mut effective = new.clone();
+            if old.contains(&anonymous("/d")) && new.iter().all(|it| it["Target"] != "/d") {
+                effective.push(anonymous("/d"));
+            }
+            let keeps_files = ["/d", "/d/x", "/e"].into_iter().all(|path| {
+                let before = place_of(path, old);
+                before.is_none() || before == place_of(path, &effective)
+            });
+
+            let result = fixture.submit(&database("db:1", new));
+            assert_eq!(
+                result.is_ok(),
+                keeps_files,
+                "{old:?} to {new:?}: {result:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn volume_moves_to_another_path_in_two_deploys() {
+    let mut fixture = Fixture::new();
+    let old = volume("shop_a", "/d");
+    let new = volume("shop_a", "/e");
+
+    for mounts in [vec![old.clone()], vec![old, new.clone()], vec![new]] {
+        fixture.deploy(&database("db:1", &mounts));
+    }
+}
+
+#[test]
+fn anonymous_volume_of_several_replicas_is_refused_unless_stateless() {
+    let mut fixture = Fixture::new();
+    let mut web = with_mounts(service("web", "web:1"), &[anonymous("/tmp/uploads")]);
+    web["Spec"]["Mode"] = json!({"Replicated": {"Replicas": 2}});
+
+    let error = fixture.submit(&manifest(&[web.clone()])).unwrap_err();
+    assert!(error.to_string().contains("peer.stateless=true"), "{error}");
+
+    web["Spec"]["Labels"]["peer.stateless"] = json!("true");
+    fixture.deploy(&manifest(&[web]));
+}
+
+#[test]
+fn anonymous_volume_of_a_job_is_bound() {
+    let mut fixture = Fixture::new();
+    let mut job = with_mounts(service("db", "job:1"), &[anonymous("/state")]);
+    job["Spec"]["Mode"] = json!({"ReplicatedJob": {}});
+
+    fixture.submit(&manifest(&[job])).unwrap();
+    fixture.run(5);
+
+    let store = fixture.cluster.store(0);
+    assert!(store.volume("shop_db.anonymous.state").is_some());
+    assert_eq!(fixture.engines.nodes[0].running_count(), 1);
+}
+
+#[test]
+fn new_volume_of_an_image_inside_data_fails_the_update() {
+    let mut fixture = Fixture::new();
+    fixture.declare_volumes("db:2", &["/db/data"]);
+    let mounts = [volume("shop_db", "/db")];
+    fixture.deploy(&database("db:1", &mounts));
+
+    for _ in 0..2 {
+        let number = fixture.submit(&database("db:2", &mounts)).unwrap();
+        fixture.expect(number, ReleaseState::RolledBack);
+
+        assert_eq!(fixture.image("db"), "db:1");
+        assert!(fixture.anonymous_paths().is_empty());
+    }
+}
+
+#[test]
+fn volume_that_the_next_image_lacks_stays_mounted() {
+    let mut fixture = Fixture::new();
+    fixture.declare_volumes("db:1", &["/data"]);
+
+    let first = fixture.deploy(&database("db:1", &[]));
+    assert!(first.notes[0].contains("peer.stateless"), "{first:?}");
+
+    for image in ["db:2", "db:3"] {
+        fixture.deploy(&database(image, &[]));
+        assert_eq!(fixture.anonymous_paths(), ["/data"], "{image}");
+    }
+}
+
+#[test]
+fn renamed_service_with_a_renamed_volume_is_refused() {
+    let mut fixture = Fixture::new();
+    fixture.options.prunes = true;
+    fixture.deploy(&database("mysql", &[volume("shop_mysql", "/d")]));
+    let renamed = |name| {
+        manifest(&[with_mounts(
+            service("new", "mariadb"),
+            &[volume(name, "/d")],
+        )])
+    };
+
+    let error = fixture.submit(&renamed("shop_maria")).unwrap_err();
+    assert!(error.to_string().contains("shop_mysql"), "{error}");
+
+    let status = fixture.deploy(&renamed("shop_mysql"));
+    assert_eq!(status.changes[0].name, "shop_db");
+}
+
+#[test]
+fn service_that_has_left_the_files_gets_no_second_writer() {
+    for mount in [volume("shop_db", "/d"), directory("/srv/db", "/d")] {
+        let mut fixture = Fixture::new();
+        let mounts = [mount];
+        let writer = |key, image| with_mounts(service(key, image), &mounts);
+        fixture.deploy(&manifest(&[writer("db", "mysql"), writer("tool", "mysql")]));
+
+        let error = fixture.submit(&manifest(&[writer("new", "mariadb")]));
+        assert!(error.unwrap_err().to_string().contains("--prune"));
+    }
+}
+
+#[test]
+fn deploy_from_another_repository_is_refused_also_after_the_removal() {
+    let from = |remote: &str| {
+        let mut stack = database("db:1", &[volume("shop_db", "/d")]);
+        stack["Project"] = json!({"Remotes": [remote], "FirstCommits": ["template"]});
+        stack
+    };
+    let mut fixture = Fixture::new();
+    fixture.deploy(&from("git.test/a"));
+
+    for _ in 0..2 {
+        let error = fixture.submit(&from("git.test/b")).unwrap_err();
+        assert!(error.to_string().contains("git.test/a"), "{error}");
+
+        _ = fixture.send(StackAction::Remove { with_data: false });
+    }
+
+    let forced = files("compose.yaml", true, None);
+    let number = fixture.submit_as(&from("git.test/b"), forced).unwrap();
+    fixture.expect(number, ReleaseState::Succeeded);
+    fixture.deploy(&from("git.test/b"));
+}
+
+#[test]
+fn secret_that_has_become_external_outlasts_repeated_removals() {
+    let mut fixture = Fixture::new();
+    let mut stack = with_secret("one");
+    fixture.deploy(&stack);
+    stack["Objects"][0]["Spec"] = Json::Null;
+    fixture.deploy(&stack);
+
+    for with_data in [false, false, true] {
+        _ = fixture.send(StackAction::Remove { with_data });
+
+        let secrets = fixture.cluster.store(0).objects(ObjectKind::Secret);
+        assert_eq!(secrets.count(), usize::from(!with_data));
+    }
+}
