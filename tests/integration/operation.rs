@@ -186,6 +186,9 @@ async fn drain_with_wait_checks_first_and_returns_when_tasks_have_moved() {
     cli.try_run(0, drain)
         .await
         .expect_error("cannot finish\n  pinned: ");
+    cli.try_run(0, "node update --availability drain node2")
+        .await
+        .expect_error("cannot finish\n  pinned: ");
     assert!(!cli.run(0, "node ls").await.contains("Drain"));
 
     // A job that may start again is stopped by a drain, and needs another node too.
@@ -211,6 +214,25 @@ async fn drain_with_wait_checks_first_and_returns_when_tasks_have_moved() {
     cli.try_run(0, last)
         .await
         .expect_error("cannot finish\n  web: ");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_is_refused_for_a_task_that_never_restarts() {
+    let cli = CliHarness::start(PEER, 2).await;
+    cli.run(0, "node update --availability pause node2").await;
+    let create = "service create --name web --restart-condition none demo/greeter:1";
+    cli.run(0, create).await;
+    cli.run(0, "node update --availability active node2").await;
+
+    for flags in ["", "--wait"] {
+        let drain = format!("node update --availability drain {flags} node1");
+        cli.try_run(0, &drain)
+            .await
+            .expect_error("--restart-condition on-failure web");
+    }
+
+    assert!(!cli.run(0, "node ls").await.contains("Drain"));
     cli.demo.shutdown().await;
 }
 

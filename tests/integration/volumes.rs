@@ -529,7 +529,7 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
 async fn drain_names_bound_volume_and_release_starts_task_empty() {
     let cli = start_with_db(2, &["data"]).await;
     let drain = cli
-        .try_run(0, "node update --availability drain node2")
+        .try_run(0, "node update --availability drain --force node2")
         .await;
     assert!(
         drain.success()
@@ -618,7 +618,8 @@ async fn move_does_not_overwrite_copy_whose_data_was_released() {
 
     // The service starts again without its data, which the copy on node2 still has.
     cli.run(0, "node update --availability pause node2").await;
-    cli.run(0, "node update --availability drain node1").await;
+    cli.run(0, "node update --availability drain --force node1")
+        .await;
     cli.run(0, "volume release --force data").await;
     wait_for_db(&cli, 0, "node3").await;
     cli.run(0, "node update --availability active node2").await;

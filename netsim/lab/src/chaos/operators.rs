@@ -307,7 +307,13 @@ fn scale_args(service: &str, replicas: u64) -> Vec<String> {
 
 fn availability_args(node: usize, availability: &str) -> Vec<String> {
     let hostname = format!("node{node}");
-    to_args(&["node", "update", "--availability", availability, &hostname])
+    let mut args = to_args(&["node", "update", "--availability", availability, &hostname]);
+
+    // The run should also have drains that cannot finish.
+    if availability == "drain" {
+        args.push("--force".to_owned());
+    }
+    args
 }
 
 fn to_args(argv: &[&str]) -> Vec<String> {

@@ -126,7 +126,7 @@ impl<'a> Planner<'a> {
             return (DrainEffect::Moves, String::new());
         }
 
-        // Another job starts again elsewhere, like a replica.
+        // Any other job starts again elsewhere.
         let now = peer_io_util::clock::wall();
         let is_last_attempt =
             view.task
@@ -175,6 +175,13 @@ impl<'a> Planner<'a> {
                 Ok(host) => self.scheduler.reserve(host, view.task.service, spec),
                 Err(error) => return (DrainEffect::Stays, error.to_string()),
             }
+        }
+
+        if spec.mode.is_job() {
+            return (
+                DrainEffect::Restarts,
+                "it is a job, whose task stops and starts from the beginning".to_owned(),
+            );
         }
 
         let replicas = self.replicas(view.task.service);

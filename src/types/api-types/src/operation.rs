@@ -125,7 +125,8 @@ string_enum! {
     pub enum DrainEffect {
         /// Its replacement runs before it stops, or other replicas serve meanwhile.
         Moves = "moves",
-        /// It stops before its replacement starts, and no other replica serves meanwhile.
+        /// It stops before its replacement starts, and no other replica serves meanwhile. A job's
+        /// task loses its progress.
         Restarts = "restarts",
         /// It stops without a replacement, because its service is global or never restarts.
         Stops = "stops",

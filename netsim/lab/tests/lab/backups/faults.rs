@@ -272,7 +272,7 @@ fn drain_during_backup_resumes_task_with_its_data() {
 
         let restic = wait_for_busy_restic(site.cluster.lab.agent_pid(NODE).unwrap());
         assert!(signal(&restic, "-STOP"));
-        site.run("peer node update --availability drain node2");
+        site.run("peer node update --availability drain --force node2");
         assert!(signal(&restic, "-CONT"));
     });
 

@@ -167,7 +167,7 @@ fn assert_data_stays(notes: &mut Notes<'_>, volume: &str) {
 fn assert_task_waits_for_its_node(notes: &mut Notes<'_>, volume: &str) {
     let cluster = notes.cluster;
 
-    set_availability(cluster, &[2], "drain");
+    set_availability(cluster, &[2], "drain --force");
     notes.wait_for_advice(&format!("peer volume move {volume} NODE"));
     notes.check_and_write(2, "drain");
     set_availability(cluster, &[2], "active");

@@ -152,7 +152,7 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     cluster.lab.start_engine(2).unwrap();
     db.check_and_insert(2, "a restart of Docker");
 
-    set_availability(2, "drain");
+    set_availability(2, "drain --force");
     cluster.wait_until(
         1,
         "the task names the command that resolves its wait",

@@ -42,7 +42,8 @@ pub async fn already_moved(node: &str, client: &Client) -> ApiResult<Vec<Drained
     })))
 }
 
-/// Fails if a task would stay on the node `name`. With `moves_volumes`, a volume is no obstacle.
+/// Fails if a task would stay on the node `name`, or would never run again. With `moves_volumes`, a
+/// volume is no obstacle.
 pub fn check_can_finish(
     name: &str,
     plan: &[DrainedTasks],
@@ -50,6 +51,7 @@ pub fn check_can_finish(
 ) -> Result<(), CliError> {
     let is_obstacle = |tasks: &&DrainedTasks| match tasks.effect {
         DrainEffect::HasStandby | DrainEffect::HasVolume => !moves_volumes,
+        DrainEffect::Stops => tasks.never_restart,
         _ => tasks.effect.blocks_drain(),
     };
     let obstacles = Vec::from_iter(plan.iter().filter(is_obstacle));
@@ -65,7 +67,13 @@ pub fn check_can_finish(
         message.push_str(&format!("\n  {service}: {}", printable_line(reason)));
     }
 
-    let hint = if obstacles.iter().all(|tasks| !tasks.volumes.is_empty()) {
+    let ending = obstacles.iter().find(|it| it.effect == DrainEffect::Stops);
+    let hint = if let Some(DrainedTasks { service, .. }) = ending {
+        format!(
+            "wait until {service} has ended, or let it move: set `restart: on-failure` in its file, \
+             or run: peer service update --restart-condition on-failure {service}"
+        )
+    } else if obstacles.iter().all(|tasks| !tasks.volumes.is_empty()) {
         format!(
             "move the volumes too: peer node update --availability drain --move-volumes --wait {name}"
         )
@@ -181,15 +189,9 @@ impl Drain<'_> {
         }
 
         let services: Vec<Service> = client.get("/services?status=true").await?;
-        let is_short = |service: &&Service| {
-            let state = &service.peer_state;
-            let lacks_replicas = matches!(
-                state,
-                Some(ServiceState::Degraded | ServiceState::Unavailable)
-            );
-            lacks_replicas && moved.contains(service.name())
-        };
-        let short = services.iter().find(is_short);
+        let short = services
+            .iter()
+            .find(|service| moved.contains(service.name()) && lacks_replicas(service));
         Ok(short.map(|service| format!("waiting for the new tasks of {}", service.name())))
     }
 
@@ -230,6 +232,16 @@ impl Drain<'_> {
     }
 }
 
+/// Returns true if fewer tasks of a service run than should. The service must have its status.
+fn lacks_replicas(service: &Service) -> bool {
+    if service.job_status.is_some() || service.peer_state == Some(ServiceState::Completed) {
+        return false;
+    }
+
+    let status = service.service_status.as_ref();
+    status.is_some_and(|status| status.running_tasks < status.desired_tasks)
+}
+
 /// Adds the hint for a node that stays drained, after the error's own.
 pub fn with_drained_hint(error: CliError, name: &str) -> CliError {
     let own = error.hint_text().map(|hint| format!("{hint}\n"));
@@ -237,4 +249,34 @@ pub fn with_drained_hint(error: CliError, name: &str) -> CliError {
         "{}if the node is still drained, reactivate it with: peer node update --availability active {name}",
         own.unwrap_or_default()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn service_without_running_tasks_lacks_replicas_unless_it_has_completed() {
+        for (state, expected) in [
+            (ServiceState::Unavailable, true),
+            (ServiceState::Failed, true),
+            (ServiceState::UpdatePaused, true),
+            (ServiceState::Completed, false),
+        ] {
+            let counts = json!({"RunningTasks": 0, "DesiredTasks": 1});
+            let service = Service {
+                peer_state: Some(state),
+                service_status: serde_json::from_value(counts).unwrap(),
+                ..Service::default()
+            };
+
+            assert_eq!(
+                lacks_replicas(&service),
+                expected,
+                "{:?}",
+                service.peer_state
+            );
+        }
+    }
 }

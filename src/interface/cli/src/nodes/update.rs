@@ -35,7 +35,10 @@ pub struct Update {
     /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
     #[arg(long)]
     pub(super) move_volumes: bool,
-    /// Check that a drain can finish, and wait until the node's tasks run elsewhere
+    /// Drain the node even if a task has to stay on it, or stops without a replacement
+    #[arg(long, conflicts_with = "wait")]
+    pub(super) force: bool,
+    /// Wait until the tasks of a drained node run elsewhere
     #[arg(long)]
     pub(super) wait: bool,
     /// Fail if the drain has not finished after this time (e.g. 5m); the node stays drained
@@ -96,7 +99,11 @@ pub(super) async fn run_update(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let is_drain = args.availability.as_deref() == Some("drain");
-    for (flag, is_set) in [("--move-volumes", args.move_volumes), ("--wait", args.wait)] {
+    for (flag, is_set) in [
+        ("--move-volumes", args.move_volumes),
+        ("--force", args.force),
+        ("--wait", args.wait),
+    ] {
         if is_set && !is_drain {
             return Err(CliError::usage(format!(
                 "{flag} requires --availability drain"
@@ -112,7 +119,7 @@ pub(super) async fn run_update(
         ));
     }
 
-    if args.wait || args.move_volumes {
+    if is_drain && (args.move_volumes || !args.force) {
         return drain_completely(args, client, console).await;
     }
 
@@ -137,8 +144,11 @@ async fn drain_completely(
     // Neither a wrong flag nor another task may fail the command after the volumes have moved.
     args.edit(&mut node.spec.clone())?;
     let mut plan = drain::plan(&node.id, client).await?;
-    if args.wait {
-        drain::check_can_finish(name, &plan, args.move_volumes)?;
+
+    // The drain of a node that is down changes nothing for its tasks.
+    if args.wait || !(args.force || node.is_down()) {
+        let checked = drain::check_can_finish(name, &plan, args.move_volumes);
+        checked.map_err(|error| with_force_hint(error, name))?;
     }
     if args.wait && node.spec.availability == Availability::Drain {
         plan.extend(drain::already_moved(&node.id, client).await?);
@@ -180,6 +190,14 @@ async fn drain_completely(
     let waited = drain.wait(client, console).await;
     waited.map_err(|error| drain::with_drained_hint(error, name))?;
     console.line(&args.node)
+}
+
+/// Adds the way to drain the node `name` anyway, after the error's own hint.
+fn with_force_hint(error: CliError, name: &str) -> CliError {
+    let own = error.hint_text().unwrap_or_default().to_owned();
+    error.hint(format!(
+        "{own}\nto move only the other tasks: peer node update --availability drain --force {name}"
+    ))
 }
 
 /// Fails if the node has volumes, but is down.
