@@ -265,6 +265,10 @@ pub fn apply_change(
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
             spec["Labels"][CANARY_LABEL] = json!(steps);
         }
+        Change::ImageAndHook { image, steps } => {
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
+            spec["Labels"][peer_model::spec::PRE_START_LABEL] = json!(steps);
+        }
         Change::ImageAndPort { image, port } => {
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
             *spec.pointer_mut("/EndpointSpec/Ports/0/PublishedPort")? = json!(port);

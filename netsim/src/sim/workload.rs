@@ -23,7 +23,8 @@ use peer_model::canary::CanaryPhase;
 use peer_model::https::{AcmeSettingsChange, TLS_LABEL};
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::networks::NetworkSettingsChange;
-use peer_model::nodes::Availability;
+use peer_model::nodes::{Availability, Liveness};
+use peer_model::problem::ConditionKind;
 use peer_model::secrets::ObjectKind;
 use peer_model::services::rollout::Rollout;
 use peer_model::spec::{Mode, OneOff, SCHEDULE_SUSPEND_LABEL};
@@ -472,6 +473,41 @@ pub fn suspend_schedule(ctx: &mut Context, cluster: &mut Cluster) {
         },
     };
     if let Some(request) = build_request(cluster, leader, &op, &BTreeMap::new()) {
+        log_op(ctx, Some(leader), &op);
+        cluster.request(ctx, leader, request);
+    }
+}
+
+/// Activates a node if none accepts tasks, and the leader reports that a run cannot start. A run
+/// that waits without that condition therefore never finishes (J4).
+pub fn activate_node_for_blocked_run(ctx: &mut Context, cluster: &mut Cluster) {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
+        return;
+    };
+
+    let mut alive = core.query().nodes();
+    alive.retain(|view| view.liveness == Liveness::Alive);
+    if alive
+        .iter()
+        .any(|view| view.spec.availability == Availability::Active)
+    {
+        return;
+    }
+
+    let conditions = core.query().conditions();
+    if !conditions
+        .iter()
+        .any(|it| it.kind == ConditionKind::RunBlocked)
+    {
+        return;
+    }
+
+    let op = Op::Availability {
+        target: leader,
+        to: "active".to_owned(),
+    };
+    if let Some(request) = build_request(cluster, leader, &op, &BTreeMap::new()) {
+        peer_model::probes::hit("an operator activated a node for a blocked run");
         log_op(ctx, Some(leader), &op);
         cluster.request(ctx, leader, request);
     }

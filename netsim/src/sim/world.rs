@@ -318,6 +318,7 @@ fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
     faults::repair_stranded_worker(ctx, cluster);
     workload::end_waiting_releases(ctx, cluster);
     workload::suspend_schedule(ctx, cluster);
+    workload::activate_node_for_blocked_run(ctx, cluster);
     volumes::release_lost(ctx, cluster);
     acme::end_long_backoff(ctx, cluster);
 }

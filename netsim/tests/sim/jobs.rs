@@ -277,11 +277,12 @@ fn hook_plan(mut spec: ServiceParams, steps: &str, faults: Vec<(u64, Fault)>) ->
         spec,
     };
 
-    let ops = vec![
-        (5, create),
-        (UPDATE_S - 1, set_label("web", PRE_START_LABEL, steps)),
-        (UPDATE_S, update("web", Change::Image("app:2".to_owned()))),
-    ];
+    let change = Change::ImageAndHook {
+        image: "app:2".to_owned(),
+        steps: steps.to_owned(),
+    };
+
+    let ops = vec![(5, create), (UPDATE_S, update("web", change))];
     scenario(60, ops, faults)
 }
 

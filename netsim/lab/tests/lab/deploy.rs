@@ -284,3 +284,27 @@ fn expired_preview_leaves_no_volume_or_image_and_spares_other_stack() {
     assert_eq!(cluster.run(2, "docker volume ls -q -f name=shop"), "");
     cluster.tear_down();
 }
+
+#[test]
+fn service_without_restart_returns_after_docker_stop_but_not_after_its_own_exit() {
+    let cluster = Cluster::own(1);
+    let project = r#"
+cat >compose.yaml <<'END'
+services:
+  seed: {image: IMAGE, command: sleep 2}
+  worker: {image: IMAGE, command: [sh, -c, 'trap "exit 0" TERM; sleep 600 & wait']}
+END
+peer deploy"#;
+    in_project(&cluster, project);
+
+    let stopped = cluster.wait_container(1, "shop_worker");
+    cluster.docker(1, &["stop", &stopped]);
+    cluster.wait_until(1, "the worker has a new container", || {
+        let running = cluster.containers(1, "shop_worker");
+        !running.is_empty() && !running.contains(&stopped)
+    });
+
+    let seeds = cluster.docker(1, &["ps", "-aq", "--filter", "name=shop_seed"]);
+    assert_eq!(seeds.lines().count(), 1);
+    cluster.tear_down();
+}

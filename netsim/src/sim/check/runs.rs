@@ -398,6 +398,8 @@ fn hook_steps(
 
 /// Describes how the entry `index` repeats or omits an instant of a schedule (J2).
 fn wrong_instants(log: &LogChecker, index: u64, new: &JobRuns) -> Option<Violation> {
+    // The record of a removed job stays for a while. A new job of that name has its own schedule.
+    let old_spec = spec_at(log, new.job, index - 1)?;
     let old = runs_at(log, &new.key(), index - 1)?;
     let from = old.scheduled_until;
     let until = new.scheduled_until;
@@ -408,7 +410,7 @@ fn wrong_instants(log: &LogChecker, index: u64, new: &JobRuns) -> Option<Violati
 
     // A schedule that is different or resumed starts at the time of that request.
     let schedule = spec_at(log, new.job, index)?.schedule?;
-    let old_schedule = spec_at(log, new.job, index - 1)?.schedule?;
+    let old_schedule = old_spec.schedule?;
     if !schedule.has_same_instants(&old_schedule) {
         return None;
     }

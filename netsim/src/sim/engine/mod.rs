@@ -858,6 +858,7 @@ impl Engine {
             code,
             error: String::new(),
             at: host.clock.now(ctx.now).wall,
+            was_signalled: false,
         };
         container.accepts_at = u64::MAX;
         container.killed = cause == ExitCause::Fault;

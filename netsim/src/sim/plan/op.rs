@@ -509,6 +509,13 @@ pub enum Change {
         /// The steps, or `off`.
         steps: String,
     },
+    /// Sets the image and the pre-start hook.
+    ImageAndHook {
+        /// The image name.
+        image: String,
+        /// The hook's steps.
+        steps: String,
+    },
     /// Sets the image, and the number under which the first port is published.
     ImageAndPort {
         /// The image name.

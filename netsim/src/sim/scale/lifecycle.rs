@@ -419,6 +419,7 @@ impl Cluster {
                     code: 0,
                     error: String::new(),
                     at: clock_at(self.now).wall,
+                    was_signalled: false,
                 };
                 self.set_state(n, &name, state);
             }

@@ -47,7 +47,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .collect::<Result<_, _>>()?;
     let services = store
         .listed_services()
-        .map(|service| capture_service(service, cluster, now))
+        .map(|service| capture_service(service, cluster))
         .collect::<Result<Vec<_>, _>>()?;
     let stacks = crate::stacks::backup::capture(&services, cluster, now)?;
     let volumes = store

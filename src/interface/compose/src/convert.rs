@@ -99,18 +99,12 @@ pub fn convert(
     })
 }
 
-/// Gives each service that looks like a script the restart policy `on-failure`, so that it does not
-/// repeat forever. `enabled` has the definitions of the services.
+/// Gives the default restart policy to each service that has none. `enabled` has the definitions
+/// of the services.
 fn allow_completions(services: &mut [Service], enabled: &Field<'_>) {
-    let awaited = services
-        .iter()
-        .flat_map(|service| service.depends_on.keys());
-    let awaited = BTreeSet::from_iter(awaited.cloned());
-
     for service in services {
         if let Some(field) = enabled.get(&service.short_name) {
-            let has_dependents = awaited.contains(&service.short_name);
-            deploy::allow_completion(&field, has_dependents, &mut service.spec);
+            service.has_implied_restart = deploy::allow_completion(&field, &mut service.spec);
         }
     }
 }

@@ -190,7 +190,8 @@ fn restart_policy(spec: &ServiceSpec) -> Option<&RestartPolicy> {
     spec.task_template.as_ref()?.restart_policy.as_ref()
 }
 
-fn is_job(spec: &ServiceSpec) -> bool {
+/// Returns true if the service has one of the job modes.
+pub fn is_job(spec: &ServiceSpec) -> bool {
     matches!(
         spec.mode_kind(),
         Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob)

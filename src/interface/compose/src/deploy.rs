@@ -1,10 +1,10 @@
 //! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
 //! `mem_limit` and others).
 
+mod default_restart;
 mod resources;
-mod scripts;
 
-pub use scripts::allow_completion;
+pub use default_restart::allow_completion;
 
 use crate::context::{Context, LoadReport};
 use crate::dialect::Rule;

@@ -39,6 +39,8 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// The services that this one waits for, by short name.
     pub depends_on: BTreeMap<String, Dependency>,
+    /// True if the spec's restart policy is a default, which the files do not state.
+    pub has_implied_restart: bool,
 }
 
 impl Service {
@@ -132,6 +134,7 @@ pub fn convert_service(
         name,
         spec,
         depends_on,
+        has_implied_restart: false,
     })
 }
 

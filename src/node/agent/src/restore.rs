@@ -88,8 +88,12 @@ impl Restore {
 
         backup.network_settings = network.apply_to(backup.network_settings)?;
         let cluster = backup.cluster;
-        let summary = format!("{} from {}", backup.summary(), backup.created.rfc3339());
-        let values = peer_core::restored_values(backup, now)
+        let mut summary = format!("{} from {}", backup.summary(), backup.created.rfc3339());
+        for saved in backup.stacks.iter().filter(|it| it.stack.expires.is_some()) {
+            summary.push_str(&format!("; preview {} no longer expires", saved.stack.name));
+        }
+
+        let values = peer_core::restored_values(backup)
             .map_err(|e| error(e.to_string(), "use another backup"))?;
 
         Ok(Self {

@@ -193,8 +193,6 @@ pub const MAX_ACME_ORDERS: usize = 300;
 pub const MAX_BACKUP_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum size of the earlier releases in such a backup. All stacks get equal shares of it.
 pub const MAX_BACKUP_HISTORY_BYTES: usize = 32 * 1024 * 1024;
-/// The shortest time for which a preview lives after a restore.
-pub const RESTORED_PREVIEW_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long after a restore a new node inherits the settings of a former node with its hostname.
 pub const FORMER_NODE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Maximum number of repositories.

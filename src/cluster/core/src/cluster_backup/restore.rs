@@ -11,7 +11,8 @@ use peer_model::https::KeyGenerations;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId};
 use peer_model::record::{Key, Value};
 use peer_model::secrets::{Object, parse_object_meta};
-use peer_model::services::Revision;
+use peer_model::services::{JobSlot, RestoredRun, Revision, Service};
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::time::WallTime;
 use peer_model::trust::sealed::Sealed;
 use peer_model::volumes::VolumeBinding;
@@ -26,13 +27,12 @@ const SEALING_MARGIN_BYTES: usize = 1_024;
 #[error("the backup contains an invalid {0}")]
 pub struct InvalidBackup(String);
 
-/// Returns the plaintext records for [`crate::io::FirstBoot::initial_values`]. `now` is the
-/// time of the restore.
+/// Returns the plaintext records for [`crate::io::FirstBoot::initial_values`].
 ///
 /// # Errors
 ///
 /// Fails if the backup contains something that no cluster could have stored.
-pub fn restored_values(backup: Backup, now: WallTime) -> Result<Vec<(Key, Value)>, InvalidBackup> {
+pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBackup> {
     let cluster = backup.cluster;
     let task_history = backup.task_history.min(limits::MAX_TASK_HISTORY as u32);
     let mut values = vec![
@@ -76,7 +76,7 @@ pub fn restored_values(backup: Backup, now: WallTime) -> Result<Vec<(Key, Value)
         if !stacks::backup::is_consistent(&saved) {
             return Err(InvalidBackup(format!("stack {:?}", saved.stack.name)));
         }
-        values.extend(stacks::backup::restored_values(saved, now));
+        values.extend(stacks::backup::restored_values(saved));
     }
     for (id, node) in backup.nodes {
         values.push((Key::FormerNode(id), Value::FormerNode(node)));
@@ -210,8 +210,17 @@ fn restore_service(
         return Err(InvalidBackup(format!("service {:?}", backup.service.name)));
     }
 
-    let BackupService { service, revisions } = backup;
+    let BackupService {
+        mut service,
+        revisions,
+    } = backup;
     for saved in revisions {
+        if saved.id == service.current
+            && let Ok(spec) = spec::parse(&saved.spec_json)
+        {
+            end_unfinished_job(&mut service, &spec);
+        }
+
         // The revision is in plaintext form until the founder seals it. The environment is still
         // part of `spec_json`, and `registry_auth` is not encrypted, despite its type.
         // The public id is the one that clients see. Unlike `service.id`, it differs between
@@ -232,6 +241,29 @@ fn restore_service(
 
     values.push((Key::Service(service.id), Value::Service(service)));
     Ok(())
+}
+
+/// Marks all slots of a replicated job that had not completed as failed, including those that had
+/// no task yet. They may have run since the backup, so only an update runs the job again.
+fn end_unfinished_job(service: &mut Service, spec: &ServiceSpec) {
+    let Mode::ReplicatedJob { total, .. } = spec.mode else {
+        return;
+    };
+    if spec.schedule.is_some() {
+        return;
+    }
+
+    let progress = service.restored_progress();
+    let completed = progress
+        .map(|run| run.completed.clone())
+        .unwrap_or_default();
+    let slots = (0..total).map(JobSlot::Replica);
+
+    service.restored_run = Some(RestoredRun {
+        revision: service.current,
+        failed: slots.filter(|slot| !completed.contains(slot)).collect(),
+        completed,
+    });
 }
 
 /// Returns true if the service's current revision exists and is valid, and if the spec's name, the

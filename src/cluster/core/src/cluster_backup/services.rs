@@ -17,20 +17,18 @@ use peer_model::record::{RevisionId, Value};
 use peer_model::services::{JobSlot, RestoredRun, Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::tasks::{Slot, Task, TaskPhase};
-use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 
 /// Returns a service and its history.
 pub(super) fn capture_service(
     service: &Service,
     cluster: &ClusterState,
-    now: WallTime,
 ) -> Result<BackupService, RequestError> {
     let current = revision_to_restore(service, cluster);
     let revisions = capture_revisions(service, current, cluster)?;
 
     let mut service = service_to_restore(service, current, &revisions, cluster);
-    service.restored_run = capture_run(&service, cluster, now);
+    service.restored_run = capture_run(&service, cluster);
 
     Ok(BackupService { service, revisions })
 }
@@ -138,7 +136,7 @@ fn service_to_restore(
 }
 
 /// Returns the slots of a job or of a replicated service that must not run again.
-fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Option<RestoredRun> {
+fn capture_run(service: &Service, cluster: &ClusterState) -> Option<RestoredRun> {
     let spec = cluster.specs.get(service.current)?;
 
     // A global service's task prepares its node, and the restored cluster has new nodes.
@@ -162,20 +160,15 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
             // The nodes of the restored cluster have new ids, so the hostname identifies the slot.
             Slot::Node(node) => JobSlot::Host(cluster.store.hostname(node)),
         };
-        let status = cluster.store.status_of(task);
 
         if has_completed(task, service.current, spec, cluster) {
             run.completed.insert(slot);
             continue;
         }
 
-        // Only a job's slot counts as failed. Any other task must start again, whatever its restart
-        // policy is.
-        let is_in_job = spec.mode.is_job() && task.revision == service.current;
-        if is_in_job
-            && task.desired.is_live()
-            && task.is_on_last_attempt(status, &spec.task.restart, now)
-        {
+        // A job's task may complete after the backup, so its slot counts as failed. Any other task
+        // must start again, whatever its restart policy is.
+        if spec.mode.is_job() && task.revision == service.current && task.desired.is_live() {
             run.failed.insert(slot);
         }
     }

@@ -7,13 +7,15 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
-use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
+use crate::io::{RequestError, ResourceKind, RunError, RunSignal};
 use crate::permissions::Subject;
 use crate::services::commands::ServiceValidator;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};
+use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
+use peer_model::probes;
 use peer_model::services::Service;
-use peer_model::spec::{OneOff, ServiceSpec};
+use peer_model::spec::{OneOff, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL, ServiceSpec, SpecError};
 use peer_model::time::WallTime;
 use peer_model::trust::access::ClientRole;
 use peer_model::trust::grant::Grant;
@@ -191,10 +193,11 @@ pub fn schedule_changes(
     let old = old.and_then(|old| old.schedule.as_ref());
 
     match (old, &new.schedule) {
-        (None, None) => Vec::new(),
-        (Some(_), None) => vec![(job.runs_key(), None)],
+        (_, None) if store.job_runs(job).is_some() => vec![(job.runs_key(), None)],
+        (_, None) => Vec::new(),
+        (None, Some(_)) => vec![first_runs(job, store, now).into_change()],
         (Some(old), Some(new)) if old.has_same_instants(new) => Vec::new(),
-        (_, Some(_)) => {
+        (Some(_), Some(_)) => {
             let mut runs = stored_or_new(job, store, now);
             runs.advance_to(now);
             vec![runs.into_change()]
@@ -202,17 +205,37 @@ pub fn schedule_changes(
     }
 }
 
-/// Returns a warning if a job loses its schedule, because that change runs it.
-pub fn unscheduled_warning(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Option<Warning> {
-    if old?.schedule.is_none() || new.schedule.is_some() {
-        return None;
+/// Returns the runs of a job that had no schedule until `now`.
+///
+/// A removed job of the same name may have run for instants that this leader's clock has not
+/// reached. The new job does not repeat them, unless they are so far ahead that a clock was wrong.
+fn first_runs(job: &Service, store: &Store, now: WallTime) -> JobRuns {
+    let mut runs = JobRuns::new(job.id, job.id, now);
+
+    if let Some(earlier) = store.job_runs(job)
+        && earlier.scheduled_until > now
+        && earlier.scheduled_until <= now + SCHEDULE_CLOCK_TOLERANCE
+    {
+        probes::hit("a new job omitted the instants of a removed one");
+        runs.advance_to(earlier.scheduled_until);
+    }
+    runs
+}
+
+/// Fails if an update removes a job's schedule, because a job without one runs at once.
+pub fn check_schedule_kept(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), SpecError> {
+    let had_schedule = old.is_some_and(|old| old.schedule.is_some());
+    if !had_schedule || new.schedule.is_some() {
+        return Ok(());
     }
 
-    let message = format!(
-        "job {} no longer has a schedule, so it runs now, as after every update of a job",
-        new.name
+    let name = &new.name;
+    let reason = format!(
+        "without it, job {name} would run now: to turn the job off, keep this label and add \
+         `{SCHEDULE_SUSPEND_LABEL}: \"true\"`, or use `peer service update --schedule-suspend \
+         {name}`; to run it without a schedule, first use `peer service rm {name}`"
     );
-    Some(Warning::new(WarningCode::General, message))
+    Err(SpecError::new(format!("Labels.{SCHEDULE_LABEL}"), reason))
 }
 
 fn stored_or_new(job: &Service, store: &Store, now: WallTime) -> JobRuns {

@@ -12,7 +12,7 @@
 mod hooks;
 mod one_off;
 
-pub(crate) use hooks::{HookAction, idle_hook_warning};
+pub(crate) use hooks::HookAction;
 
 use super::commands::{check_unowned, is_command};
 use crate::cluster::Changes;
@@ -59,18 +59,22 @@ impl JobDraft {
 }
 
 impl ServiceValidator<'_> {
-    /// Returns the deletions of the runs and the owned jobs that end with `service`.
+    /// Returns the changes that remove the runs and the owned jobs that end with `service`.
     pub(crate) fn removal_of_runs(&self, service: &Service) -> Result<Changes, RequestError> {
         if service.owner.is_none() {
-            let mut deletions: Changes = self
-                .store
-                .runs_owned_by(service.id)
-                .flat_map(job_deletions)
-                .collect();
+            let mut changes = Changes::new();
+            for runs in self.store.runs_owned_by(service.id) {
+                if runs.job != service.id {
+                    changes.extend(job_deletions(runs));
+                    continue;
+                }
 
-            // The caller deletes the service itself.
-            deletions.retain(|(key, _)| *key != Key::Service(service.id));
-            return Ok(deletions);
+                // A later job of the same name needs the schedule's position. The garbage collector
+                // deletes it.
+                let position = JobRuns::new(runs.owner, runs.job, runs.scheduled_until);
+                changes.push(position.into_change());
+            }
+            return Ok(changes);
         }
 
         // A command's job may be removed. A hook's may not, because its owner needs the results.

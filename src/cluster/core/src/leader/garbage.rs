@@ -34,6 +34,8 @@ const MAX_DELETIONS: usize = 16_384;
 const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// How long an expired token is kept, so that a late user gets a precise error.
 const TOKEN_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// How far from the leader's time the position of a removed job's schedule is still kept.
+const SCHEDULE_RETENTION: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long an admitted node may take to start. A join that fails after the commit leaves an
 /// admission that no machine will use.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -149,6 +151,7 @@ impl GarbageCollector {
         garbage.find_in_audit_log(store, now);
         garbage.find_former_nodes(store, now);
         garbage.find_expired_tokens(store, now);
+        garbage.find_removed_schedules(store, now);
         garbage.keys.extend(crate::deletion::garbage(store));
         garbage.unstarted = self.track_unstarted(cluster, now.mono);
         garbage.checks_keys = true;
@@ -217,6 +220,17 @@ impl Garbage {
         for token in store.join_tokens() {
             if !is_recent(Hlc::new(token.expires, 0), TOKEN_RETENTION, now) {
                 self.keys.insert(Key::JoinToken(token.id()));
+            }
+        }
+    }
+
+    /// Finds the positions of removed jobs' schedules that no leader's clock is likely to be near.
+    fn find_removed_schedules(&mut self, store: &Store, now: Now) {
+        for runs in store.all_job_runs() {
+            let position = runs.scheduled_until;
+            let distance = now.wall.since(position).max(position.since(now.wall));
+            if distance > SCHEDULE_RETENTION && store.service(runs.job).is_none() {
+                self.keys.insert(runs.key());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The stacks in a cluster's backup: their variables, lifetimes, releases and manifests.
+//! The stacks in a cluster's backup: their variables, releases and manifests.
 //!
 //! A backup has no active release. It lacks the tasks and the hooks that such a release waits for,
 //! so a restored cluster could not continue it.
@@ -6,7 +6,7 @@
 //! A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
 //! *step* for each service. Its *manifest* is the desired state of the stack, which the client has
 //! derived from the Compose files. The release is *active* while it waits or runs. A stack with a
-//! *lifetime* is removed when that expires.
+//! *lifetime* is removed when that expires, but a restore ends the lifetime.
 //!
 //! The type `Sealed` normally holds encrypted bytes, and to *open* a value is to decrypt it. A
 //! backup reuses the record types, so its `Sealed` fields hold plaintext.
@@ -17,7 +17,7 @@ use super::storage::open_section;
 use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use peer_model::cluster_backup::{BackupRelease, BackupService, BackupStack};
-use peer_model::limits::{MAX_BACKUP_HISTORY_BYTES, RESTORED_PREVIEW_LIFETIME};
+use peer_model::limits::MAX_BACKUP_HISTORY_BYTES;
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::stacks::{
     Failure, Outcome, Part, Phase, PlainPart, Release, Section, Stack, StepState, Variables,
@@ -198,17 +198,15 @@ pub fn is_consistent(backup: &BackupStack) -> bool {
     )
 }
 
-/// Returns the plaintext records of a stack that is restored at the time `now`.
-pub fn restored_values(backup: BackupStack, now: WallTime) -> Vec<(Key, Value)> {
+/// Returns the plaintext records of a restored stack.
+pub fn restored_values(backup: BackupStack) -> Vec<(Key, Value)> {
     let BackupStack {
         mut stack,
         releases,
     } = backup;
 
-    // An expiry deletes volumes, and a deploy after the backup may have renewed or ended the
-    // lifetime. The operator needs time to repeat that deploy.
-    let earliest = now + RESTORED_PREVIEW_LIFETIME;
-    stack.expires = stack.expires.map(|expires| expires.max(earliest));
+    // An expiry deletes volumes, and a deploy after the backup may have ended the lifetime.
+    stack.expires = None;
 
     let key = Key::Stack(stack.name.clone());
     let mut values = vec![(key, Value::Stack(Box::new(stack)))];

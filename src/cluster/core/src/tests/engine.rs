@@ -45,6 +45,20 @@ impl Engine {
         }
     }
 
+    /// Makes all running containers exit by themselves.
+    pub fn exit_all(&mut self, code: i64) {
+        for container in self.containers.values_mut() {
+            if is_running(container) {
+                container.state = ContainerState::Exited {
+                    code,
+                    error: String::new(),
+                    at: WallTime(0),
+                    was_signalled: false,
+                };
+            }
+        }
+    }
+
     pub fn running_count(&self) -> usize {
         let containers = self.containers.values();
         containers.filter(|container| is_running(container)).count()
@@ -76,6 +90,7 @@ impl Engine {
                     code: self.stop_code,
                     error: String::new(),
                     at: WallTime(0),
+                    was_signalled: false,
                 };
             }
             EngineOp::Remove { name } => {

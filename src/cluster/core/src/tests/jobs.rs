@@ -193,11 +193,7 @@ fn update_queues_hook_depending_on_change_and_last_outcome() {
             json!("1h"),
             [false, false, true, false],
         ),
-        (
-            "/Labels/peer.pre-start",
-            json!("seed"),
-            [true, false, true, true],
-        ),
+        ("/Labels/peer.pre-start", json!("seed"), [true; 4]),
     ] {
         for (outcome, runs_again) in outcomes.into_iter().zip(expected) {
             let mut fixture = Fixture::updating(outcome);
@@ -215,16 +211,11 @@ fn update_queues_hook_depending_on_change_and_last_outcome() {
 }
 
 #[test]
-fn hook_that_is_added_without_new_tasks_causes_warning() {
+fn hook_that_is_added_without_new_tasks_runs() {
     let mut fixture = Fixture::new(&without_hook());
-    let warnings = fixture.update(&with_hook(1)).warnings;
+    fixture.update(&with_hook(1));
 
-    assert!(
-        warnings
-            .iter()
-            .any(|warning| warning.message.contains("has not run"))
-    );
-    assert_eq!(fixture.service().pre_start, None);
+    assert!(matches!(fixture.hook_state(), PreStartState::Running(_)));
 }
 
 #[test]
@@ -339,7 +330,7 @@ fn backup_has_no_owned_job_and_no_revision_that_awaits_its_hook() {
         assert_eq!(backup.services.len(), 1);
         assert_eq!(backup.services[0].service.current, expected);
         assert_eq!(backup.services[0].service.pre_start, None);
-        assert!(restored_values(backup, WallTime(0)).is_ok());
+        assert!(restored_values(backup).is_ok());
     }
 }
 
@@ -386,15 +377,88 @@ fn late_cancellation_leaves_next_run_alone() {
 }
 
 #[test]
-fn job_that_loses_its_schedule_has_no_runs_and_no_trigger() {
+fn update_that_removes_the_schedule_is_refused() {
     let mut fixture = Fixture::new(&scheduled_job());
-    fixture.update(&edited(scheduled_job(), "/Labels", json!({})));
+    let reply = fixture.node.request(Request::UpdateService {
+        id: fixture.id,
+        version: None,
+        spec_json: edited(scheduled_job(), "/Labels", json!({})).to_string(),
+        auth: None,
+    });
+
+    assert!(
+        matches!(reply, Err(RequestError::InvalidSpec(_))),
+        "{reply:?}"
+    );
+    assert!(fixture.store().job_runs(fixture.service()).is_some());
+}
+
+#[test]
+fn job_that_is_rolled_back_to_no_schedule_has_no_runs_and_no_trigger() {
+    let mut fixture = Fixture::new(&edited(scheduled_job(), "/Labels", json!({})));
+    fixture.update(&scheduled_job());
+    fixture.roll_back(None).unwrap();
 
     assert_eq!(fixture.store().job_runs(fixture.service()), None);
     assert_eq!(
         run_error(fixture.trigger()),
         RunError::NotScheduled("report".into())
     );
+}
+
+/// Returns a node whose scheduled job was removed while its schedule was `ahead` of the clock.
+fn with_removed_job(ahead: Duration) -> Fixture {
+    let mut fixture = Fixture::new(&scheduled_job());
+    let mut runs = fixture.runs();
+    runs.advance_to(fixture.node.now().wall + ahead);
+
+    fixture.node.commit(vec![runs.into_change()]);
+    fixture.remove(fixture.id).unwrap();
+    fixture
+}
+
+#[test]
+fn recreated_job_repeats_no_instant_unless_a_clock_was_far_ahead() {
+    for (ahead_s, is_continued) in [(60, true), (3_600, false)] {
+        let mut fixture = with_removed_job(Duration::from_secs(ahead_s));
+        let position = fixture.runs().scheduled_until;
+
+        let request = Request::CreateService {
+            spec_json: scheduled_job().to_string(),
+            auth: None,
+            existing_volumes: Vec::new(),
+        };
+        fixture.node.request(request).unwrap();
+
+        assert_eq!(fixture.runs().scheduled_until == position, is_continued);
+    }
+}
+
+#[test]
+fn position_of_removed_job_is_collected_unless_it_is_near() {
+    for (ahead_s, count) in [(60, 1), (86_400, 0)] {
+        let mut fixture = with_removed_job(Duration::from_secs(ahead_s));
+        for _ in 0..10 {
+            fixture.node.advance(Duration::from_secs(1));
+        }
+
+        assert_eq!(fixture.store().all_job_runs().count(), count);
+    }
+}
+
+#[test]
+fn restored_job_that_had_not_finished_does_not_run() {
+    let job = edited(scheduled_job(), "/Labels", json!({}));
+    let job = edited(job, "/Mode/ReplicatedJob/TotalCompletions", json!(3));
+    let node = Fixture::new(&job).node;
+    let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+
+    let values = restored_values(backup).unwrap();
+    let progress = values.iter().find_map(|(_, value)| match value {
+        Value::Service(service) => service.restored_progress(),
+        _ => None,
+    });
+    assert_eq!(progress.unwrap().failed.len(), 3);
 }
 
 #[test]

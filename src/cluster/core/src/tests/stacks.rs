@@ -5,6 +5,7 @@ mod backup;
 mod conditions;
 mod data;
 mod rollbacks;
+mod restarts;
 
 use super::*;
 use crate::io::StackError;

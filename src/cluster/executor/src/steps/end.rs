@@ -8,6 +8,7 @@ use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::{ContainerState, Health};
 use peer_model::secrets::ObjectKind;
+use peer_model::spec::RestartCondition;
 use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
 
 impl TaskMachine {
@@ -15,7 +16,15 @@ impl TaskMachine {
     /// unhealthy.
     pub(crate) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.container_state(ctx.containers) {
-            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(*code, error, ctx),
+            Some(ContainerState::Exited {
+                code,
+                error,
+                was_signalled,
+                ..
+            }) => {
+                let failure = self.exit_failure(*code, error, *was_signalled);
+                self.handle_exit(*code, failure, ctx);
+            }
             Some(ContainerState::Running {
                 health: Health::Unhealthy,
             }) => {
@@ -58,26 +67,23 @@ impl TaskMachine {
         format!("{ERROR}: {output}")
     }
 
-    /// Ends the attempt after its container has exited. `error` is the engine's reason, if any.
-    fn handle_exit(&mut self, code: i64, error: &str, ctx: &mut TaskContext<'_>) {
+    /// Ends the attempt after its container has exited. Without a `failure`, it is complete.
+    fn handle_exit(&mut self, code: i64, failure: Option<String>, ctx: &mut TaskContext<'_>) {
         self.attempt.container.record_exited();
         self.record_container(ctx);
         self.status.exit_code = Some(code);
 
-        match self.exit_failure(code, error) {
+        match failure {
             Some(failure) => self.end_attempt(TaskPhase::Failed, &failure, ctx),
             None => self.end_attempt(TaskPhase::Complete, "", ctx),
         }
     }
 
-    /// Describes why an exit counts as a failure, or returns `None` if it is a success.
-    fn exit_failure(&self, code: i64, error: &str) -> Option<String> {
+    /// Describes why an exit counts as a failure, or returns `None` if it is a success. `error` is
+    /// the engine's reason, if any.
+    fn exit_failure(&self, code: i64, error: &str, was_signalled: bool) -> Option<String> {
         if code == 0 {
-            // An engine or machine that shuts down stops its containers, which may then exit with
-            // 0. Report a failure so that the `on-failure` restart policy restarts the service.
-            // Jobs are excluded, because a completed job would run twice.
-            let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
-            return (self.had_outage && !is_job).then(|| ERROR_STOPPED_WHILE_OFFLINE.to_owned());
+            return self.failure_despite_success_code(was_signalled);
         }
 
         // If the engine reports a reason, such as out of memory, the container itself failed.
@@ -89,6 +95,24 @@ impl TaskMachine {
             format!("task: non-zero exit ({code})")
         };
         Some(failure)
+    }
+
+    /// Describes why the exit code 0 does not mean that the task has done its work. Many programs
+    /// exit with 0 when they are stopped. A failure makes the policy `on-failure` restart them.
+    fn failure_despite_success_code(&self, was_signalled: bool) -> Option<String> {
+        let spec = self.spec();
+
+        // An engine or machine that shuts down stops its containers. For a job, an outage alone is
+        // too little evidence, because a completed job would run twice.
+        let is_job = spec.as_ref().is_some_and(|spec| spec.mode.is_job());
+        if self.had_outage && (was_signalled || !is_job) {
+            return Some(ERROR_STOPPED_WHILE_OFFLINE.to_owned());
+        }
+
+        // A task that restarts after every exit has the same phase as in Swarm.
+        let always_restarts =
+            spec.is_some_and(|spec| spec.task.restart.condition == RestartCondition::Any);
+        (was_signalled && !always_restarts).then(|| "task: stopped by a signal".to_owned())
     }
 
     /// Ends the attempt because the engine no longer has the container that it started.

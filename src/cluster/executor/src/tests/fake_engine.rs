@@ -224,6 +224,7 @@ impl FakeEngine {
                         code: 143,
                         error: String::new(),
                         at: WallTime(0),
+                        was_signalled: false,
                     };
                 }
             }
@@ -294,6 +295,7 @@ impl FakeEngine {
                 code,
                 error: String::new(),
                 at: WallTime(0),
+                was_signalled: false,
             },
             None => ContainerState::Running { health },
         };
@@ -308,8 +310,20 @@ impl FakeEngine {
                 code,
                 error: String::new(),
                 at: WallTime(0),
+                was_signalled: false,
             };
         }
+        self.send_listing(now);
+    }
+
+    /// Acts like `docker stop` on a program that exits with 0 on SIGTERM.
+    pub fn stop_from_outside(&mut self, name: &str, now: MonoTime) {
+        self.containers.get_mut(name).unwrap().state = ContainerState::Exited {
+            code: 0,
+            error: String::new(),
+            at: WallTime(0),
+            was_signalled: true,
+        };
         self.send_listing(now);
     }
 

@@ -206,6 +206,7 @@ fn phase_after_exit_without_agent(delay: Duration) -> TaskPhase {
         code: 0,
         error: String::new(),
         at: harness.now().wall_at(granted_at + delay),
+        was_signalled: false,
     };
     harness.mono = granted_at + secs(60);
     harness.restart_agent();

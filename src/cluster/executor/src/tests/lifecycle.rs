@@ -409,6 +409,24 @@ fn clean_exit_restarts_only_with_condition_any() {
 }
 
 #[test]
+fn clean_exit_after_a_signal_is_no_completion() {
+    for (condition, expected) in [
+        (RestartCondition::OnFailure, (1, Running)),
+        (RestartCondition::None, (0, Failed)),
+    ] {
+        let mut worker = spec();
+        worker.task.restart.condition = condition;
+        let mut harness = Harness::running(worker);
+
+        let name = harness.container_name(1, 0);
+        harness.engine.stop_from_outside(&name, harness.mono);
+        harness.run(secs(7));
+
+        assert_eq!((harness.status(1).attempt, harness.phase(1)), expected);
+    }
+}
+
+#[test]
 fn immediate_clean_exit_of_first_attempt_is_complete() {
     let mut job = spec();
     job.task.restart.condition = RestartCondition::OnFailure;

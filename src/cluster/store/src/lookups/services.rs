@@ -188,6 +188,15 @@ impl Store {
         self.job_runs_at(&job.runs_key())
     }
 
+    /// Iterates over the recorded runs of all jobs, including removed ones.
+    pub fn all_job_runs(&self) -> impl Iterator<Item = &JobRuns> {
+        let values = self.records.values(KeyKind::JobRuns);
+        values.filter_map(|value| match value {
+            Value::JobRuns(runs) => Some(&**runs),
+            _ => None,
+        })
+    }
+
     fn job_runs_at(&self, key: &Key) -> Option<&JobRuns> {
         match self.get(key)? {
             Value::JobRuns(runs) => Some(runs),

@@ -404,7 +404,12 @@ pub fn start_agent(cluster: Arc<Mutex<Cluster>>) -> AgentHandle {
 
 fn exited(code: i64, at: WallTime) -> ContainerState {
     let error = String::new();
-    ContainerState::Exited { code, error, at }
+    ContainerState::Exited {
+        code,
+        error,
+        at,
+        was_signalled: false,
+    }
 }
 
 fn addr(n: u8) -> SocketAddr {

@@ -25,7 +25,7 @@ pub struct RunFlags {
     #[arg(long, value_name = "DURATION", help_heading = HEADING)]
     pre_start_timeout: Option<String>,
     /// Run the job at these times: five cron fields, six with leading seconds, or a name such as
-    /// @daily (none to remove, which runs the job at once)
+    /// @daily
     #[arg(long, value_name = "CRON", help_heading = HEADING)]
     schedule: Option<String>,
     /// Time zone of the schedule, such as Europe/Berlin (default UTC; default to reset)

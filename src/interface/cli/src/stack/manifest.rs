@@ -30,6 +30,7 @@ pub fn manifest_of(stack: &Stack) -> Manifest {
             .get(service.spec.image())
             .cloned()
             .unwrap_or_default(),
+        has_implied_restart: service.has_implied_restart,
         depends_on: service.depends_on.clone(),
         ..ManifestService::default()
     });

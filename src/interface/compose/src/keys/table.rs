@@ -347,7 +347,7 @@ const SERVICE: &[Row] = &[
     ),
     adapted(
         "restart",
-        "without it, a service always restarts. In `peer deploy`, a script may end with exit code 0",
+        "without it, a service always restarts. In `peer deploy`, one without a port, a route or a health check may end with exit code 0",
     ),
     left_out(
         "container_name",

@@ -148,7 +148,15 @@ fn service_without_restart_may_complete_unless_it_is_a_server() {
             "command: seed, healthcheck: {disable: true}",
             json!("on-failure"),
         ),
-        ("user: postgres", Value::Null),
+        ("user: seed", json!("on-failure")),
+        ("deploy: {replicas: 2}", json!("on-failure")),
+        ("expose: [80]", Value::Null),
+        ("healthcheck: {test: 'true'}", Value::Null),
+        (
+            "deploy: {labels: {peer.route.web: 'host=a.example,target=80'}}",
+            Value::Null,
+        ),
+        ("deploy: {mode: replicated-job}", Value::Null),
         ("restart: unless-stopped", json!("any")),
         (
             "deploy: {restart_policy: {condition: always}}",
@@ -158,20 +166,6 @@ fn service_without_restart_may_complete_unless_it_is_a_server() {
         let policy = &task(&load(&service_with(keys)), "a")["RestartPolicy"];
         assert_eq!(policy["Condition"], expected, "{keys}");
     }
-}
-
-#[test]
-fn database_with_a_command_restarts_and_its_migration_may_complete() {
-    let stack = load(
-        "services: {db: {image: x, command: serve}, web: {image: x, depends_on: [db, migrate]},
-                    migrate: {image: x, command: migrate, depends_on: [db]}}",
-    );
-
-    assert_eq!(task(&stack, "db")["RestartPolicy"], Value::Null);
-    assert_eq!(
-        task(&stack, "migrate")["RestartPolicy"]["Condition"],
-        "on-failure"
-    );
 }
 
 #[test]

@@ -501,6 +501,7 @@ impl Container {
             code,
             error: String::new(),
             at: wall_now(),
+            was_signalled: false,
         };
         self.observed.pid = None;
         self.observed.address = None;

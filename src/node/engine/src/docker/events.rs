@@ -7,12 +7,13 @@
 //! The *owner* is the cluster and node whose containers this agent manages.
 
 use super::observe::{LIST_TIMEOUT, owner_filter};
-use super::{DockerEngine, to_op_error};
+use super::{DockerEngine, lock, to_op_error};
 use crate::{ChangeStream, LiveRestoreStream};
 use bollard::models::{ContainerInspectResponse, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::time::WallTime;
@@ -149,6 +150,8 @@ fn live_restore_setting(event: EventMessage) -> Option<bool> {
 #[derive(Default)]
 pub(super) struct ExitTracker {
     exits: watch::Sender<BTreeMap<String, ContainerExit>>,
+    /// The containers that have received a signal since their start. No inspection shows that.
+    signalled: Mutex<BTreeSet<String>>,
 }
 
 struct ContainerExit {
@@ -160,7 +163,7 @@ struct ContainerExit {
 }
 
 impl ExitTracker {
-    /// Records a `die` event. A `start` event clears the record.
+    /// Records a `kill` or `die` event. A `start` event clears the records.
     pub fn record_event(&self, event: &EventMessage) {
         let Some(actor) = event.actor.as_ref() else {
             return;
@@ -184,7 +187,11 @@ impl ExitTracker {
                     exits.insert(id.to_owned(), ContainerExit { code, at, reported });
                 });
             }
+            Some("kill") => {
+                lock(&self.signalled).insert(id.to_owned());
+            }
             Some("start") => {
+                lock(&self.signalled).remove(id);
                 self.exits
                     .send_if_modified(|exits| exits.remove(id).is_some());
             }
@@ -221,6 +228,7 @@ impl ExitTracker {
                 code: exit.code,
                 error: String::new(),
                 at: exit.at,
+                was_signalled: false,
             },
             pid: None,
             address: None,
@@ -228,8 +236,16 @@ impl ExitTracker {
         }
     }
 
+    /// Adds to an exited container whether it has received a signal.
+    pub fn apply_signal(&self, container: &mut ObservedContainer) {
+        if let ContainerState::Exited { was_signalled, .. } = &mut container.state {
+            *was_signalled = lock(&self.signalled).contains(&container.id);
+        }
+    }
+
     /// Drops the records of containers that are not in `listed`.
     pub fn retain_listed(&self, listed: &BTreeSet<&str>) {
+        lock(&self.signalled).retain(|id| listed.contains(id.as_str()));
         self.modify_silently(|exits| exits.retain(|id, _| listed.contains(id.as_str())));
     }
 

@@ -100,6 +100,8 @@ impl DockerEngine {
 
         let mut containers = self.add_details(owner, requested_at, owned).await?;
         for container in &mut containers {
+            self.inner.exits.apply_signal(container);
+
             if running(&container.state) && disconnected.contains(&container.id) {
                 container.state = ContainerState::Running {
                     health: Health::Disconnected,
@@ -329,7 +331,8 @@ mod tests {
                 ContainerState::Exited {
                     code: 3,
                     error: String::new(),
-                    at
+                    at,
+                    was_signalled: false,
                 }
             );
         }
@@ -343,7 +346,8 @@ mod tests {
             ContainerState::Exited {
                 code: 137,
                 error,
-                at
+                at,
+                was_signalled: false,
             }
         );
     }

@@ -116,6 +116,8 @@ pub struct ManifestService {
     /// The paths that the image declares as volumes, as far as the client knows. Only the plan's
     /// notes use them.
     pub image_volumes: BTreeSet<String>,
+    /// True if the spec's restart policy is a default, which the files do not state.
+    pub has_implied_restart: bool,
     /// The services that this one waits for, by their keys.
     pub depends_on: BTreeMap<String, Dependency>,
     /// The ID of the node that already has the data, for each unbound volume. The agent sets it.

@@ -67,6 +67,8 @@ pub enum ContainerState {
         error: String,
         /// When the container stopped.
         at: WallTime,
+        /// True if the engine is known to have sent the process a signal, as for `docker stop`.
+        was_signalled: bool,
     },
 }
 

@@ -13,7 +13,7 @@
 
 use super::OwnedTask;
 use crate::cluster::Changes;
-use crate::io::{RequestError, Warning, WarningCode};
+use crate::io::RequestError;
 use crate::services::commands::ServiceValidator;
 use peer_model::jobs::{PreStartRun, PreStartState, Run, RunCause};
 use peer_model::services::{Revision, Service};
@@ -51,22 +51,18 @@ impl ServiceValidator<'_> {
             return HookAction::Keep;
         }
 
-        // The hook runs whenever the update replaces the tasks.
+        // The hook runs whenever the update replaces the tasks or changes the steps. Another timeout
+        // is no reason to repeat a step.
         let Some(old) = old else {
             return HookAction::Run;
         };
-        if new.needs_replacement(old) {
+        if new.needs_replacement(old) || hook_steps(new) != hook_steps(old) {
             return HookAction::Run;
         }
 
         // The same tasks stay, and their hook has already succeeded.
         if !self.awaits_pre_start(service) {
             return HookAction::Drop;
-        }
-
-        // Another timeout is no reason to repeat a step that is running, or that may have run.
-        if hook_steps(new) != hook_steps(old) {
-            return HookAction::Run;
         }
 
         // Repeating a failed update retries it, but scaling does not.
@@ -160,24 +156,4 @@ fn hook_steps(spec: &ServiceSpec) -> Option<&[OneOff]> {
 
 fn hook_job_name(owner: &Service) -> String {
     format!("{}.pre-start", owner.name)
-}
-
-/// Returns a warning if an update changes the hook, but does not run it.
-pub(crate) fn idle_hook_warning(
-    old: Option<&ServiceSpec>,
-    new: &ServiceSpec,
-    action: HookAction,
-) -> Option<Warning> {
-    let steps = hook_steps(new)?;
-    let old_steps = hook_steps(old?);
-    if action == HookAction::Run || old_steps == Some(steps) {
-        return None;
-    }
-
-    let message = format!(
-        "the pre-start hook has not run, because this update replaces no task: to run it now, use \
-         `peer service update --force {}`",
-        new.name
-    );
-    Some(Warning::new(WarningCode::NoEffect, message))
 }

@@ -15,8 +15,8 @@ use crate::https::commands::routes::{
     certificate_warnings, changed_target_warning, shared_route_warning,
 };
 use crate::io::{RequestError, Warning};
-use crate::jobs::commands::{schedule_changes, unscheduled_warning};
-use crate::jobs::owned::{HookAction, idle_hook_warning};
+use crate::jobs::commands::{check_schedule_kept, schedule_changes};
+use crate::jobs::owned::HookAction;
 use crate::ports::private::check_rollback_target;
 use crate::trust::sealing::open_spec;
 use crate::volumes::spec_changes::{check_data, release_disowned};
@@ -49,6 +49,7 @@ impl ServiceValidator<'_> {
         let old_spec = self.specs.get(service.current).map(Arc::as_ref);
 
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
+        check_schedule_kept(old_spec, &spec)?;
         check_immutable_fields(&service, old_spec, &spec)?;
         let about_labels = label_warnings(&spec, old_spec, self.store)?;
 
@@ -94,8 +95,6 @@ impl ServiceValidator<'_> {
         service.updated = now.wall;
 
         let action = self.hook_action(&service, old_spec, &new.parsed);
-        warnings.extend(idle_hook_warning(old_spec, &new.parsed, action));
-        warnings.extend(unscheduled_warning(old_spec, &new.parsed));
         let runs = schedule_changes(&service, old_spec, &new.parsed, self.store, now.wall);
 
         let write = self.write_update(service, new, action, now)?;

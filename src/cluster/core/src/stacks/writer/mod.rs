@@ -5,6 +5,7 @@
 
 mod harm;
 mod objects;
+mod restarts;
 mod restore;
 mod services;
 mod versions;

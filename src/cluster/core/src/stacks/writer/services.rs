@@ -2,6 +2,7 @@
 
 use super::Writer;
 use super::harm::Harm;
+use super::restarts::{defer_implied_policy, has_stopped_replica};
 use super::restore::Restoration;
 use crate::cluster::ClusterState;
 use crate::command::write::ValidatedWrite;
@@ -20,7 +21,7 @@ use peer_model::spec::{
     self, CanonicalSpec, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL, differences, parse_without_files,
 };
 use peer_model::stacks::{
-    BUILT_LABEL, Change, DEPLOY_STAMP_LABEL, Failure, SpecSource, StepState, Verb,
+    BUILT_LABEL, Cause, Change, DEPLOY_STAMP_LABEL, Failure, SpecSource, StepState, Verb,
 };
 use peer_model::tasks::TaskPhase;
 use serde_json::json;
@@ -30,7 +31,7 @@ use serde_json::json;
 enum Repetition {
     /// Its update is paused.
     Retry,
-    /// It has failed, and another service needs it to complete.
+    /// It has failed, and does not run again by itself.
     Rerun,
     /// Its registry credentials have changed.
     Credentials,
@@ -75,11 +76,15 @@ impl Writer<'_> {
         keep_operator_settings(&mut spec, deployed.spec);
 
         let old = deployed.service.clone();
-        let differences = self.differences_from(old.id, old.current, &spec);
-        let must_complete = self.lookups().must_complete.contains(&entry.key);
+        if entry.has_implied_restart
+            && defer_implied_policy(&mut spec, &old, self.cluster()).is_err()
+        {
+            return true;
+        }
 
+        let differences = self.differences_from(old.id, old.current, &spec);
         !differences.is_ok_and(|differences| differences.is_empty())
-            || repetition(entry, &old, must_complete, self.cluster()).is_some()
+            || self.repetition(entry, &old).is_some()
     }
 
     /// Removes a service that the files no longer contain, unless it has left the stack.
@@ -119,6 +124,10 @@ impl Writer<'_> {
             ));
         }
 
+        if entry.has_implied_restart {
+            defer_implied_policy(&mut spec, &old, self.cluster())?;
+        }
+
         if self.release.cause.is_rollback() {
             self.mark(&mut spec, entry);
             let restoration = self.restore(&old, spec)?;
@@ -128,6 +137,11 @@ impl Writer<'_> {
         let differences = self.differences_from(old.id, old.current, &spec)?;
         if differences.is_empty() {
             return self.repeat_if_needed(entry, &old, spec);
+        }
+
+        // The differences may be such that they replace no task.
+        if self.must_start_again(&old) {
+            *spec.task_mut().force_update.get_or_insert(0) += 1;
         }
 
         self.mark(&mut spec, entry);
@@ -177,7 +191,8 @@ impl Writer<'_> {
         let is_rollback = self.release.cause.is_rollback();
         if is_rollback {
             let parsed = parse_without_files(spec.clone())?;
-            if Harm::is_done_by_creating(&parsed) {
+            // An implied restart policy does not declare that the service ends. Databases have it too.
+            if !entry.has_implied_restart && Harm::is_done_by_creating(&parsed) {
                 return Ok(self.step_after(Restoration::Harmful(Harm::RepeatsWork), name));
             }
 
@@ -243,6 +258,21 @@ impl Writer<'_> {
         }
     }
 
+    /// Returns true if a deploy must replace the tasks of `old`, because one has stopped for good.
+    fn must_start_again(&mut self, old: &Service) -> bool {
+        self.release.cause == Cause::Deploy && has_stopped_replica(old, self.cluster())
+    }
+
+    /// Returns why the unchanged service `old` must be written, if it must.
+    fn repetition(&mut self, entry: &ManifestService, old: &Service) -> Option<Repetition> {
+        if self.must_start_again(old) {
+            return Some(Repetition::Rerun);
+        }
+
+        let must_complete = self.lookups().must_complete.contains(&entry.key);
+        repetition(entry, old, must_complete, self.cluster())
+    }
+
     /// Writes a service that already has `spec`, if there is a reason.
     fn repeat_if_needed(
         &mut self,
@@ -250,13 +280,12 @@ impl Writer<'_> {
         old: &Service,
         mut spec: ServiceSpec,
     ) -> Result<StepState, RequestError> {
-        let must_complete = self.lookups().must_complete.contains(&entry.key);
-        let cluster = self.cluster();
-        let Some(repetition) = repetition(entry, old, must_complete, cluster) else {
+        let Some(repetition) = self.repetition(entry, old) else {
             return Ok(StepState::Unchanged(old.current));
         };
 
         // The service keeps the stamp of the release that has changed it.
+        let cluster = self.cluster();
         copy_marks(&mut spec, cluster.specs.get(old.current).map(AsRef::as_ref));
         if repetition == Repetition::Rerun {
             *spec.task_mut().force_update.get_or_insert(0) += 1;
@@ -399,7 +428,7 @@ fn copy_marks(spec: &mut ServiceSpec, old: Option<&spec::ServiceSpec>) {
     }
 }
 
-/// Returns why the unchanged service `old` must be written, if it must.
+/// Returns why any release must write the unchanged service `old`, if it must.
 fn repetition(
     entry: &ManifestService,
     old: &Service,

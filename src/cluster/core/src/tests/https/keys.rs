@@ -250,7 +250,7 @@ fn interrupted_creation_of_account_continues_with_the_stored_key() {
     assert!(!cluster.disk_contains(0, KEY_MARKER));
     assert_eq!(cluster.cores[0].query().acme().account_url, None);
     assert_eq!(cluster.certificates[&0].challenge_thumbprint(HOST), None);
-    restored_values(cluster.cores[0].query().backup().unwrap(), WallTime(0)).unwrap();
+    restored_values(cluster.cores[0].query().backup().unwrap()).unwrap();
 
     cluster.restart(0);
     cluster.skip(SEC);
@@ -309,8 +309,7 @@ fn restored_cluster_has_all_keys_and_certificates_before_its_routes() {
 
     let mut boot = SingleNode::boot_config();
     boot.node = NodeId::from_u128(9);
-    boot.first_boot.as_mut().unwrap().initial_values =
-        restored_values(backup, WallTime(0)).unwrap();
+    boot.first_boot.as_mut().unwrap().initial_values = restored_values(backup).unwrap();
     let mut core = Core::boot(boot, cluster.now()).unwrap();
     assert!(core.query().backup().unwrap().tls == tls);
 

@@ -356,7 +356,7 @@ fn settings_of_one_batch_add_up_and_are_in_the_backup() {
     let query = edge.node.core.query();
     assert_eq!(query.edge_settings(), expected);
 
-    let restored = restored_values(query.backup().unwrap(), WallTime(0)).unwrap();
+    let restored = restored_values(query.backup().unwrap()).unwrap();
     assert!(restored.contains(&(Key::EdgeSettings, Value::EdgeSettings(expected))));
 }
 

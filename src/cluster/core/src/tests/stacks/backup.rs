@@ -17,7 +17,7 @@ impl Fixture {
         backup.nodes.clear();
 
         let mono = self.cluster.mono + delay;
-        let values = restored_values(backup, time_at(mono).wall).unwrap();
+        let values = restored_values(backup).unwrap();
         self.cluster = Cluster::founded_with(&[Role::Full], values, mono);
         self.engines = Engines::new(&self.cluster);
     }
@@ -113,18 +113,17 @@ fn release_in_its_hook_is_restored_as_rolled_back_with_the_earlier_variables() {
 }
 
 #[test]
-fn preview_that_has_expired_since_its_backup_gets_another_day() {
+fn restored_preview_does_not_expire() {
     let mut fixture = Fixture::new();
     let preview = files("compose.yaml", false, Some(DAY));
     let stack = manifest(&[service("web", "web:1")]);
     let number = fixture.submit_as(&stack, preview).unwrap();
     fixture.expect(number, ReleaseState::Succeeded);
 
-    let restored_at = fixture.cluster.now().wall + 3 * DAY;
     fixture.restore_after(3 * DAY);
 
     let expires = fixture.cluster.store(0).stack(STACK).unwrap().expires;
-    assert_eq!(expires, Some(restored_at + DAY));
+    assert_eq!(expires, None);
     assert_eq!(fixture.cluster.service_names(0), ["shop_web"]);
 }
 
@@ -169,7 +168,7 @@ fn backup_with_an_invalid_stack_is_refused() {
         let mut backup = valid.clone();
         edit(&mut backup.stacks[0]);
 
-        let error = restored_values(backup, valid.created).unwrap_err();
+        let error = restored_values(backup).unwrap_err();
         assert!(error.to_string().ends_with(r#"stack "shop""#), "{error}");
     }
 }

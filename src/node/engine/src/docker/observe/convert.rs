@@ -68,6 +68,7 @@ pub(super) fn from_list_entry(
             code: 0,
             error: String::new(),
             at: WallTime(0),
+            was_signalled: false,
         },
     };
 
@@ -246,6 +247,7 @@ pub(super) fn state(docker: &DockerState) -> ContainerState {
                 code: docker.exit_code.unwrap_or(0),
                 error: truncate_message(error),
                 at,
+                was_signalled: false,
             }
         }
     }
