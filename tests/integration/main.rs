@@ -59,5 +59,6 @@ mod stack;
 mod standby;
 mod standby_volumes;
 mod transport;
+mod variables;
 mod volumes;
 mod writes;

@@ -245,7 +245,7 @@ volumes: {{scripts: }}"
         "stack rm pr-1",
         "service exec pr-1_agent true",
         "run pr-1_agent true",
-        "env set --stack pr-1 A=b",
+        "env set --force --stack pr-1 A=b",
         "volume export pr-1_scripts -o scripts.tar",
     ] {
         let refused = ci.try_run(args).await;

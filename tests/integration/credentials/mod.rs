@@ -4,6 +4,7 @@ mod clients;
 mod commands;
 mod guards;
 mod routes;
+mod sealed_fields;
 
 use crate::support::cli::{CliCommand, CliHarness, Output, PEER, peer};
 use crate::support::{free_port, http, wait_until};

@@ -3,7 +3,7 @@
 use crate::support::agent::{
     RunningAgent, config, start, start_members, start_on, start_with_config,
 };
-use crate::support::{net, wait_until};
+use crate::support::{files_contain, net, wait_until};
 use peer_agent::AgentConfig;
 use peer_core::Core;
 use peer_core::io::Request;
@@ -56,6 +56,8 @@ async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
     let container = json!({
         "Image": "demo/greeter:1",
         "Env": ["A=hunter-env"],
+        "Args": ["hunter-argument"],
+        "Labels": {peer_model::spec::SEALED_LABEL: r#"["Args"]"#},
         "Secrets": [{"SecretID": secret, "SecretName": name, "File": file("/secret")}],
         "Configs": [{"ConfigID": config, "ConfigName": name, "File": file("/config")}],
     });
@@ -103,27 +105,6 @@ async fn wait_until_running(node: &RunningAgent, task: TaskId) {
             .is_some_and(|s| s.phase == TaskPhase::Running)
     };
     node.wait_until("the task runs", is_running).await;
-}
-
-/// Returns true if a file below `dir` contains `text`.
-fn contains(dir: &Path, text: &str) -> bool {
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() && contains(&path, text) {
-            return true;
-        }
-
-        if path.is_file() {
-            let bytes = std::fs::read(path).unwrap();
-            if bytes
-                .windows(text.len())
-                .any(|window| window == text.as_bytes())
-            {
-                return true;
-            }
-        }
-    }
-    false
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -240,11 +221,13 @@ async fn worker_runs_its_task_but_stores_no_value_and_keeps_container_without_fu
     worker.agent.kill().await;
 
     assert!(
-        contains(&worker.config.data_dir, "visible-name"),
+        files_contain(&worker.config.data_dir, "visible-name"),
         "the search must be able to find a record"
     );
     for config in [&worker.config, &founder.config] {
-        assert!(!contains(&config.data_dir, MARKER) && !contains(&config.data_dir, &token));
+        assert!(
+            !files_contain(&config.data_dir, MARKER) && !files_contain(&config.data_dir, &token)
+        );
     }
 
     let worker = start_on(
@@ -352,7 +335,7 @@ async fn hostile_worker_gets_only_the_keys_of_its_own_tasks() {
             )
         })
         .await;
-    assert_eq!((keys.len(), secrets.len(), grants), (4, 2, 0));
+    assert_eq!((keys.len(), secrets.len(), grants), (5, 2, 0));
     for secret in secrets {
         let context = [&b"secret"[..], &secret.id.as_u128().to_be_bytes()].concat();
         let opens = keys

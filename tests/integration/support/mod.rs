@@ -16,6 +16,27 @@ mod wait;
 pub use ports::{address, free_port, free_tcp_addr, free_udp_addr};
 pub use wait::{TIMEOUT, wait_until, wait_until_blocking};
 
+/// Returns true if a file below `dir` contains `text`.
+pub fn files_contain(dir: &std::path::Path, text: &str) -> bool {
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() && files_contain(&path, text) {
+            return true;
+        }
+
+        if path.is_file() {
+            let bytes = std::fs::read(path).unwrap();
+            if bytes
+                .windows(text.len())
+                .any(|window| window == text.as_bytes())
+            {
+                return true;
+            }
+        }
+    }
+    false
+}
+
 /// Panics unless `program` is in `PATH`.
 #[track_caller]
 pub fn require_program(program: &str) {

@@ -161,8 +161,8 @@ if [ "$orchestrator" = peer ]; then
     once 'Roll it back' socket stack rollback shop
     once 'Deploy a change of one service' credential deploy shop
     once 'Roll it back' credential stack rollback shop
-    once 'Set an unused variable' socket env set --stack shop LEVEL=info
-    once 'Set an unused variable' credential env set --stack shop LEVEL=debug
+    once 'Set an unused variable' socket env set --force --stack shop LEVEL=info
+    once 'Set an unused variable' credential env set --force --stack shop LEVEL=debug
     once 'Remove the stack' socket stack rm --volumes --yes shop
 else
     docker stack rm shop >/dev/null

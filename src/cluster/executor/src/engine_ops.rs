@@ -152,6 +152,6 @@ impl TaskMachine {
             OpKind::Create => format!("the container can't be created yet: {error}"),
             _ => return,
         };
-        self.status.message = truncate(&message);
+        self.status.message = truncate(&self.without_sealed_values(&message));
     }
 }

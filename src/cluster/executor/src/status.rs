@@ -12,6 +12,7 @@ use super::{Assignment, Output, TaskContext, is_running};
 use peer_model::engine::{BoundPort, ContainerState, Health};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
+use peer_model::masking::Masker;
 use peer_model::spec::PublishedPort;
 use peer_model::tasks::TaskPhase;
 use std::collections::BTreeSet;
@@ -49,6 +50,21 @@ impl TaskMachine {
             self.advance_phase(phase, message, ctx);
             self.status.error = truncate(error);
         }
+    }
+
+    /// Masks what a `text` of the engine quotes from the task's sealed fields. A status is
+    /// replicated in plain text.
+    pub(crate) fn without_sealed_values(&self, text: &str) -> String {
+        let spec = self.spec();
+        let Some(spec) = spec.filter(|spec| spec.task.container.has_sealed_fields()) else {
+            return text.to_owned();
+        };
+
+        let mut masker = Masker::default();
+        for sealed in spec.task.sealed_texts() {
+            masker.add_sealed_text(sealed);
+        }
+        masker.mask(text)
     }
 
     /// If the assignment has this `blocker`, a reason to wait, shows it in the status and returns

@@ -4,10 +4,12 @@
 use crate::dialect::Dialect;
 use crate::error::ComposeError;
 use crate::files::Files;
+use crate::held::HeldUse;
 use crate::interpolate::MAX_EXPANDED_BYTES;
 use crate::selection::Selection;
 use crate::variables::Environment;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
@@ -95,6 +97,10 @@ pub struct LoadReport {
     copied_bytes: usize,
     /// Total size of the values in which variables were expanded.
     pub expanded_bytes: usize,
+    /// The strings that have the value of a variable of the cluster.
+    pub held_uses: Vec<HeldUse>,
+    /// The variables of the cluster that the files declare to be no secret.
+    pub public_variables: BTreeSet<String>,
     /// Lines for the plan, about decisions that the files do not show.
     pub notes: Vec<String>,
     /// All other warnings.

@@ -76,7 +76,8 @@ pub fn convert(
         allow_completions(&mut services, &enabled);
     }
 
-    Ok(Stack {
+    let mut stack = Stack {
+        exposures: BTreeSet::new(),
         dialect: context.dialect,
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
@@ -96,7 +97,9 @@ pub fn convert(
         resolved: Value::Null,
         notes: Vec::new(),
         warnings: Vec::new(),
-    })
+    };
+    crate::held::apply(&tree, &mut stack, report);
+    Ok(stack)
 }
 
 /// Gives the default restart policy to each service that has none. `enabled` has the definitions

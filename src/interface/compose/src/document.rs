@@ -68,6 +68,8 @@ impl ComposeFile {
         report: &mut LoadReport,
     ) -> Result<Vec<Document>, ComposeError> {
         for document in &mut self.documents {
+            crate::held::record(&document.value, context, report);
+
             let mut path = String::new();
             if let Err(error) = interpolate_all(&mut document.value, context, report, &mut path) {
                 return Err(ComposeError::Interpolation {

@@ -15,7 +15,7 @@
 //! - `selection` chooses the files, and `files` provides them. `source` records all that a load has
 //!   read, so that it can run again on another machine.
 //! - `text`, `yaml` and `document` read the files. `variables`, `env_file` and `interpolate` expand
-//!   their variables, and `unset` reports the missing ones.
+//!   their variables, and `unset` reports the missing ones. `held` follows those of the cluster.
 //! - `include`, `extends`, `overrides` and `merge` turn them into one untyped tree. `shape` and
 //!   `paths` name the keys that need special treatment in that step.
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
@@ -47,6 +47,7 @@ mod error;
 mod extends;
 mod field;
 mod files;
+mod held;
 mod include;
 mod interpolate;
 mod keys;
@@ -83,6 +84,7 @@ pub use env_file::EnvFileError;
 pub use error::{
     ComposeError, ExtendsError, IncludeError, KeyError, LoadError, Obstacle, ReadError,
 };
+pub use held::{Exposure, PUBLIC_VARIABLES_KEY};
 pub use interpolate::InterpolationError;
 pub use load::{LoadOptions, Loader, Stack, load, load_project};
 pub use project::{DefaultFiles, FILE_NAMES, find_files};

@@ -48,6 +48,8 @@ pub struct Stack {
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
+    /// The values of the cluster's variables that it would store in plain text.
+    pub exposures: BTreeSet<crate::Exposure>,
     /// The folder of the first Compose file.
     pub dir: PathBuf,
     /// The names of the selected Compose files and variable files, relative to `dir`.

@@ -59,6 +59,29 @@ impl Source {
         self.loader(process).load(cluster)
     }
 
+    /// Like [`Self::load_with`], but the `assigned` variables have their recorded values. The two
+    /// results thus differ only where the files use those variables.
+    pub fn load_before(
+        &self,
+        cluster: &Variables,
+        assigned: &BTreeSet<String>,
+    ) -> Result<Stack, LoadError> {
+        let mut earlier = cluster.clone();
+        for name in assigned {
+            match self.cluster.get(name) {
+                Some(value) => earlier.insert(name.clone(), value.clone()),
+                None => earlier.remove(name),
+            };
+        }
+
+        self.load_with(&earlier, &BTreeSet::new())
+    }
+
+    /// Returns true if the load has looked up this variable of the cluster.
+    pub fn uses_held_variable(&self, name: &str) -> bool {
+        self.cluster.contains_key(name)
+    }
+
     fn loader(&self, process: Variables) -> Loader {
         Loader {
             dialect: self.dialect,

@@ -20,6 +20,8 @@ pub struct Environment {
     cluster: Variables,
     files: Definitions,
     used_from_files: RefCell<BTreeSet<String>>,
+    /// The names that the lines of `files` have looked up.
+    used_in_files: RefCell<BTreeSet<String>>,
     /// The names that were looked up. The clones for included projects share them.
     looked_up: Rc<RefCell<BTreeSet<String>>>,
 }
@@ -33,6 +35,7 @@ impl Environment {
             cluster,
             files: Definitions::new(),
             used_from_files: RefCell::default(),
+            used_in_files: RefCell::default(),
             looked_up: Rc::default(),
         }
     }
@@ -42,7 +45,11 @@ impl Environment {
         let mut added = Definitions::new();
         for path in paths {
             let text = files.text(path).map_err(ComposeError::ReadEnvFile)?;
-            env_file::parse(&text, path, &|name| self.peek(name), &mut added)?;
+            let lookup = |name: &str| {
+                self.used_in_files.borrow_mut().insert(name.to_owned());
+                self.peek(name)
+            };
+            env_file::parse(&text, path, &lookup, &mut added)?;
         }
 
         // `append` overwrites, so the variables from earlier calls win.
@@ -108,6 +115,31 @@ impl Environment {
     /// Returns true if the cluster holds a value for this name.
     pub fn is_in_cluster(&self, name: &str) -> bool {
         self.cluster.contains_key(name)
+    }
+
+    /// Returns true if the cluster holds any value.
+    pub fn has_held_values(&self) -> bool {
+        !self.cluster.is_empty()
+    }
+
+    /// Returns the cluster's variables that are a part of the value of `name`, with their values.
+    /// That is the variable itself, or one that its line in a file has used.
+    pub fn held_values_in(&self, name: &str) -> Vec<(&str, &str)> {
+        let in_file = match self.outside_files(name) {
+            Some(_) => None,
+            None => self.files.get(name),
+        };
+        let used_in_files = self.used_in_files.borrow();
+
+        let mut held = Vec::new();
+        for other in self.cluster.keys() {
+            let value = self.outside_files(other).unwrap_or_default();
+            let is_part = in_file.is_some_and(|it| it.value.contains(value));
+            if other == name || (is_part && used_in_files.contains(other)) {
+                held.push((other.as_str(), value));
+            }
+        }
+        held
     }
 
     /// Returns the variables of the process that were looked up.

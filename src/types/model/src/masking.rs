@@ -5,6 +5,7 @@
 //! of a secret is not recognized.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 const MASK: &str = "***";
 /// Shorter values, such as port numbers, would mask parts of ordinary words and numbers.
@@ -28,6 +29,8 @@ const CREDENTIAL_WORDS: [&str; 9] = [
 #[derive(Clone, Default)]
 pub struct Masker {
     values: Vec<String>,
+    /// Each run of [`MIN_VALUE_BYTES`] bytes in the texts of which any part may be secret.
+    fragments: BTreeSet<Vec<u8>>,
 }
 
 impl Masker {
@@ -72,6 +75,35 @@ impl Masker {
         }
     }
 
+    /// Adds a text with a secret at an unknown place, such as a command line. A program may quote
+    /// any part of it.
+    pub fn add_sealed_text(&mut self, text: &str) {
+        self.add_credential(text);
+
+        let fragments = text.as_bytes().windows(MIN_VALUE_BYTES);
+        self.fragments.extend(fragments.map(<[u8]>::to_vec));
+    }
+
+    /// Replaces each run of characters that consists of fragments.
+    fn mask_fragments(&self, text: &str) -> String {
+        let mut is_secret = vec![false; text.len()];
+        for (start, window) in text.as_bytes().windows(MIN_VALUE_BYTES).enumerate() {
+            if self.fragments.contains(window) {
+                is_secret[start..start + MIN_VALUE_BYTES].fill(true);
+            }
+        }
+
+        let mut masked = String::new();
+        for (offset, c) in text.char_indices() {
+            if !is_secret[offset] {
+                masked.push(c);
+            } else if !masked.ends_with(MASK) {
+                masked.push_str(MASK);
+            }
+        }
+        masked
+    }
+
     fn add(&mut self, value: &str, min_bytes: usize) {
         if value.len() >= min_bytes {
             self.values.push(value.to_owned());
@@ -89,6 +121,7 @@ impl Masker {
             masked = masked.replace(value, MASK);
         }
 
+        let masked = self.mask_fragments(&masked);
         let words = masked.split_inclusive(char::is_whitespace);
         words.map(mask_url_password).collect()
     }
@@ -131,6 +164,14 @@ mod tests {
         let masked = masker.mask("5432 tiny swordfish\npg://app:a%2Fb@db/app failed");
 
         assert_eq!(masked, "5432 *** ***\npg://app:***@db/app failed");
+    }
+
+    #[test]
+    fn any_part_of_sealed_text_is_masked() {
+        let mut masker = Masker::default();
+        masker.add_sealed_text("mysql -pswordfish");
+
+        assert_eq!(masker.mask("é: bad 'swordfish'"), "é: bad '***'");
     }
 
     #[test]

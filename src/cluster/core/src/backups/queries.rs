@@ -8,7 +8,7 @@ use crate::backups::policies::{DumpScope, Snapshots};
 use crate::cluster::StoreExt;
 use crate::io::{RepositoryError, RequestError, ResourceKind};
 use crate::query::{Query, list_names};
-use crate::trust::sealing::open_encoded;
+use crate::trust::sealing::{open_encoded, open_script};
 use peer_api_types::{ClusterBackupPolicy, OperationState, Repo, RepoOperation};
 use peer_model::backups::{
     Assignment, BackupSuccess, Job, Operation, Repository, RepositoryAccess, RepositoryWork, Target,
@@ -103,7 +103,11 @@ impl Query<'_> {
 
     /// Returns how the slot that has `volume` relates to its dump, if its service has one.
     pub fn dump_scope(&self, volume: &str) -> Option<DumpScope> {
-        policies::dump_scope(volume, self.cluster)
+        let mut scope = policies::dump_scope(volume, self.cluster)?;
+
+        let keyring = self.cluster.keys.keyring();
+        open_script(&mut scope.policy.restore_command, scope.service, keyring);
+        Some(scope)
     }
 
     /// Returns the running operations that are assigned to this run of the agent.
@@ -130,7 +134,7 @@ impl Query<'_> {
             assigned.push(AssignedOperation {
                 snapshots,
                 repository: work.name.clone(),
-                operation: operation.clone(),
+                operation: self.with_open_scripts(operation.clone()),
                 started: assignment.started,
                 series: statuses
                     .map(|status| (status.target.clone(), status.series))
@@ -152,6 +156,23 @@ impl Query<'_> {
             })
             .map(|work| work.name.clone())
             .collect()
+    }
+
+    /// Opens the scripts of an operation. Its record has them as the service's stored labels do.
+    fn with_open_scripts(&self, mut operation: Operation) -> Operation {
+        if let Job::Backup(job) | Job::PostCommand(job) = &mut operation.job
+            && let Some(service) = job.service
+        {
+            let method = &mut job.method;
+            for script in [
+                &mut method.dump_command,
+                &mut method.pre_command,
+                &mut method.post_command,
+            ] {
+                open_script(script, service, self.cluster.keys.keyring());
+            }
+        }
+        operation
     }
 
     fn may_have_left_lock(&self, operation: &Operation) -> bool {

@@ -11,7 +11,7 @@ use super::KeyRequests;
 use crate::cluster::{ClusterState, SpecCache};
 use crate::outbox::Outbox;
 use crate::trust::sealing;
-use crate::trust::sealing::{MAX_REQUESTED_TASKS, auth_context, env_context, object_context};
+use crate::trust::sealing::{MAX_REQUESTED_TASKS, auth_context, object_context};
 use peer_crypto::{Keyring, SealError, data_key_id, open_with};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::RevisionId;
@@ -101,8 +101,12 @@ impl TaskKeys {
             None => None,
         };
 
-        // The stored spec has a placeholder in place of a sealed environment.
-        let spec = if spec::has_env_placeholder(&spec.task.container.env) {
+        // The stored spec has placeholders in place of its sealed values.
+        let container = &spec.task.container;
+        let is_sealed = spec::has_env_placeholder(&container.env)
+            || container.has_sealed_fields()
+            || spec.labels.contains_key(spec::SEALED_LABEL);
+        let spec = if is_sealed {
             self.open_spec(task.revision, revision)?
         } else {
             spec.clone()
@@ -123,9 +127,8 @@ impl TaskKeys {
 
         // A missing record is reported like a missing key, because it is no sign of damage.
         let revision = revision.ok_or(SealError::NoKey)?;
-        let sealed_env = revision.env.as_ref().ok_or(SealError::Damaged)?;
-        let env = self.open(&env_context(revision.service), &sealed_env.0)?;
-        let spec_json = sealing::restore_env(revision, env)?;
+        let open = |context: &[u8], sealed: &[u8]| self.open(context, sealed);
+        let spec_json = sealing::open_spec_with(revision, open)?;
         let spec = Arc::new(spec::parse(&spec_json).map_err(|_| SealError::Damaged)?);
 
         // Forget the specs that no task uses any more.
@@ -191,7 +194,7 @@ fn needed_data_keys(me: NodeId, store: &Store, specs: &SpecCache) -> BTreeSet<Da
     task_by_revision
         .into_values()
         .flat_map(|task| sealing::values_of_task(task, store, specs))
-        .filter_map(|(_context, sealed)| data_key_id(sealed).ok())
+        .filter_map(|(_context, sealed)| data_key_id(&sealed).ok())
         .collect()
 }
 

@@ -153,6 +153,8 @@ pub struct ServiceValidator<'a> {
 /// Specs and credentials are compared in this form.
 pub(crate) struct StoredSpec {
     parsed: ServiceSpec,
+    /// The hook with its real steps, which `parsed` may lack.
+    hook: Option<spec::PreStart>,
     json: String,
     env: Option<Sealed>,
     registry_auth: Option<Sealed>,
@@ -266,7 +268,7 @@ impl<'a> ServiceValidator<'a> {
         action: HookAction,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let mut hook = new.parsed.pre_start.clone();
+        let mut hook = new.hook.clone();
         for step in hook.iter_mut().flat_map(|hook| &mut hook.steps) {
             *step = step.pinned_like(&new.parsed);
         }
@@ -296,10 +298,12 @@ impl<'a> ServiceValidator<'a> {
             store: self.store,
             keyring: self.keyring,
         };
+        spec.check_sealed_labels()?;
+        let hook = spec.pre_start.clone();
         let (json, env) = sealer.seal_spec(spec_json, &spec.task.container.env)?;
 
         // Parsing again also checks that the placeholder has not pushed the spec over a limit.
-        let parsed = if env.is_some() {
+        let parsed = if env.is_some() || spec::has_placeholder(&json) {
             spec::parse(&json)?
         } else {
             spec
@@ -307,6 +311,7 @@ impl<'a> ServiceValidator<'a> {
 
         Ok(StoredSpec {
             parsed,
+            hook,
             json,
             env,
             registry_auth: sealer.seal_auth(auth)?,

@@ -11,12 +11,14 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::printable;
 use crate::command::definition::{Action, Context, Definition};
 use crate::command::write::ValidatedWrite;
+use crate::images::commands::images_of;
 use crate::io::{RequestError, StackError};
 use crate::permissions::Subject;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_STACK_FILES;
 use peer_model::record::Key;
+use peer_model::spec::parse_without_files;
 use peer_model::stacks::{
     Basis, Cause, Failure, Options, Outcome, Phase, PlainPart, Provenance, Release, ReleaseId,
     Stack, StackAction, StackRequest, Submission, Variables, is_valid_stack_name,
@@ -230,7 +232,7 @@ impl Accepted {
                 accepted.set_lifetime(*ttl, draft, cluster, now.wall)?;
             }
             Basis::Variables { files_of, values } => {
-                accepted.change_variables(*files_of, values, cluster)?;
+                accepted.change_variables(*files_of, values, draft, cluster)?;
             }
             Basis::Rollback(number) => accepted.return_to(*number, draft, cluster)?,
         }
@@ -320,6 +322,7 @@ impl Accepted {
         &mut self,
         files_of: u64,
         values: &Variables,
+        draft: &Draft,
         cluster: &mut ClusterState,
     ) -> Result<(), RequestError> {
         let name = self.stack.name.clone();
@@ -331,6 +334,15 @@ impl Accepted {
             return Err(StackError::Outdated(name).into());
         };
         self.adopt_files(current);
+
+        // A return to this release needs the images of the services that it does not write.
+        for service in &draft.manifest.untouched_services {
+            if let Ok(spec) = parse_without_files(service.spec.clone()) {
+                let images = images_of(&spec).into_iter();
+                let kept = images.filter(|image| current.images.contains(*image));
+                self.release.images.extend(kept.map(str::to_owned));
+            }
+        }
 
         let old = storage::open_variables(&name, self.stack.variables.as_ref(), cluster)?;
         let names = BTreeSet::from_iter(old.keys().chain(values.keys()));
@@ -370,8 +382,14 @@ impl Accepted {
             return Err(StackError::NotSucceeded { stack, number });
         }
 
-        let source = History::of(&stack, &cluster.store).files_of(target);
-        if let Some(service) = checks::unconfirmed_hook(source.unwrap_or(target), draft, cluster) {
+        let history = History::of(&stack, &cluster.store);
+        let source = history.files_of(target);
+        let writers = [
+            source.unwrap_or(target),
+            history.whole_release_of(source.unwrap_or(target)),
+        ];
+        let unconfirmed = |release| checks::unconfirmed_hook(release, draft, cluster);
+        if let Some(service) = writers.into_iter().find_map(unconfirmed) {
             return Err(StackError::Refused(format!(
                 "the pre-start hook of {service} is not known to have succeeded in release \
                  {number}, and a rollback runs no hook: deploy those files again, or choose \

@@ -6,7 +6,7 @@
 use crate::io::{Request, RequestError, StackError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{Manifest, ManifestObject};
+use peer_api_types::{Manifest, ManifestObject, ManifestService, WriteScope};
 use peer_model::limits::{MAX_RELEASE_BYTES, MAX_STACK_OBJECTS, MAX_STACK_SERVICES};
 use peer_model::stacks::{
     PartId, PlainPart, ReleaseId, Section, StackAction, StackRequest, Submission,
@@ -31,6 +31,8 @@ impl Draft {
     /// Separates the contents from a client's manifest. Fails if the stack exceeds a limit.
     pub fn new(mut manifest: Manifest) -> Result<Self, RequestError> {
         check_counts(&manifest)?;
+
+        set_aside_untouched(&mut manifest);
 
         let mut contents = Vec::new();
         for object in &mut manifest.objects {
@@ -103,6 +105,18 @@ pub(super) fn split_section(release: ReleaseId, section: Section, bytes: &[u8]) 
 
 pub(super) fn decode_manifest(bytes: &[u8]) -> Result<Manifest, StackError> {
     serde_json::from_slice(bytes).map_err(|_| StackError::Incomplete)
+}
+
+/// Takes the services that the release does not write out of its sight. It checks, awaits and prunes
+/// none of them, and only later releases need their specs.
+fn set_aside_untouched(manifest: &mut Manifest) {
+    let services = std::mem::take(&mut manifest.services).into_iter();
+    let is_untouched = |service: &ManifestService| service.scope == WriteScope::Nothing;
+    (manifest.untouched_services, manifest.services) = services.partition(is_untouched);
+
+    for service in &manifest.untouched_services {
+        manifest.disabled_services.insert(service.name().to_owned());
+    }
 }
 
 /// Removes and returns the content of an object, and leaves its digest.

@@ -3,7 +3,7 @@
 use super::storage::delete_parts;
 use crate::cluster::Changes;
 use peer_model::limits::MAX_RELEASES;
-use peer_model::stacks::{Outcome, Phase, Release, Section};
+use peer_model::stacks::{Cause, Outcome, Phase, Release, Section};
 use peer_model::time::WallTime;
 use peer_store::Store;
 
@@ -60,6 +60,18 @@ impl<'a> History<'a> {
     /// Returns the release whose manifest has the files of `release`, if it is kept.
     pub fn files_of(&self, release: &Release) -> Option<&'a Release> {
         self.store.release(&release.stack, release.files_of?)
+    }
+
+    /// Returns the kept release that has written all services of `release`. A release of variables
+    /// writes only some, and its success shows nothing about the others.
+    pub fn whole_release_of(&self, mut release: &'a Release) -> &'a Release {
+        while let Cause::Variables(_) = release.cause
+            && let Some(earlier) = self.in_force_before(release.number)
+            && let Some(source) = self.files_of(earlier)
+        {
+            release = source;
+        }
+        release
     }
 
     /// Returns true for an active release, the one that the stack runs, and the last successful

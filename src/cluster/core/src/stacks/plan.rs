@@ -265,7 +265,7 @@ fn order_manifest(
     };
 
     set_steps(release, &transitions, &pruned);
-    release.images = pinned_images(&specs);
+    release.images.extend(pinned_images(&specs));
 
     for spec in pruned {
         plan.changes.push(PlannedChange {

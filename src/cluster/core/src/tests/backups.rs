@@ -247,6 +247,35 @@ fn label_with_unknown_repository_is_refused() {
 }
 
 #[test]
+fn sealed_scripts_are_opened_for_their_work_and_stored_nowhere() {
+    let mut cluster = Cluster::with_backups(&[Full], "@daily");
+    let mut spec = database("@daily");
+    let keys = ["peer.backup.dump-command", "peer.backup.restore-command"];
+    spec["Labels"][keys[0]] = json!("dump -phunter2");
+    spec["Labels"][keys[1]] = json!("load -phunter2");
+    let sealed = json!(keys.map(|key| json!({"Label": key})));
+    spec["Labels"][peer_model::spec::SEALED_LABEL] = json!(sealed.to_string());
+    cluster.update_database(&spec).unwrap();
+
+    let backup = RepositoryRequest::BackUpVolume {
+        repository: "offsite".to_owned(),
+        volume: "data".to_owned(),
+        consistency: None,
+    };
+    cluster.submit(backup.into()).unwrap();
+    cluster.run_until(|cluster| cluster.operation_on(0).is_some());
+
+    let query = cluster.cores[0].query();
+    let Job::Backup(job) = &query.assigned_operations()[0].operation.job else {
+        panic!("the operation is no backup");
+    };
+    assert_eq!(job.method.dump_command.as_deref(), Some("dump -phunter2"));
+    let restore = query.dump_scope("data").unwrap().policy.restore_command;
+    assert_eq!(restore.as_deref(), Some("load -phunter2"));
+    assert!(!cluster.disk_contains(0, "hunter2"));
+}
+
+#[test]
 fn volume_that_is_not_in_dump_is_copied() {
     let mut cluster = Cluster::with_backups(&[Full], "@daily");
     let binding = Request::UpdateVolumes {

@@ -514,6 +514,28 @@ fn failed_change_of_variables_restores_them_and_stores_no_plaintext() {
 }
 
 #[test]
+fn failed_change_of_variables_restores_them_and_ends_the_waiting_deploy() {
+    let mut fixture = Fixture::new();
+    let values = password("good");
+    let action = StackAction::SetVariables { version: 0, values };
+    fixture.send(action).unwrap();
+    fixture.deploy(&manifest(&[service("web", "web:1")]));
+
+    let broken = manifest(&[unschedulable(service("web", "web:2"))]);
+    let basis = Basis::Variables {
+        files_of: 1,
+        values: password("bad"),
+    };
+    let change = fixture.submit_as(&broken, basis).unwrap();
+    let waiting = fixture.submit(&broken).unwrap();
+
+    fixture.expect(change, ReleaseState::RolledBack);
+    fixture.expect(waiting, ReleaseState::Failed);
+    let variables = fixture.query().stack_variables(STACK).unwrap();
+    assert_eq!(variables.values["PASSWORD"], "good");
+}
+
+#[test]
 fn variables_stay_until_the_stack_is_removed_with_its_data() {
     let mut fixture = Fixture::new();
     let values = password("only copy");

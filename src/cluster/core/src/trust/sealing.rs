@@ -4,7 +4,8 @@
 //! that one value.
 //!
 //! To *open* a sealed value is to decrypt it. A service's environment is sealed apart from its
-//! spec, and the stored spec has a *placeholder* instead of the variables. A *worker*, a node that
+//! spec, and the stored spec has a *placeholder* instead of the variables. Other fields are
+//! sealed in place if the spec [lists](spec::SEALED_LABEL) them. A *worker*, a node that
 //! may only run tasks, has no cluster key. It requests the data keys of its own tasks from the
 //! other nodes.
 //!
@@ -15,7 +16,7 @@
 //! # Invariants
 //!
 //! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,
-//!   and an environment or registry credentials to their service.
+//!   and an environment, a field or registry credentials to their service.
 //! - A node receives data keys only for the live tasks that a leader has assigned to it, and for
 //!   certificates as [`crate::https::key_holders`] describes.
 
@@ -54,6 +55,11 @@ pub fn env_context(service: ServiceId) -> Vec<u8> {
     [&b"environment"[..], &service.as_u128().to_be_bytes()].concat()
 }
 
+/// Returns the context of the other sealed fields of a service's specs.
+pub fn field_context(service: ServiceId) -> Vec<u8> {
+    [&b"field"[..], &service.as_u128().to_be_bytes()].concat()
+}
+
 /// Returns the context of a service's registry credentials.
 pub fn auth_context(service: ServiceId) -> Vec<u8> {
     [&b"registry"[..], &service.as_u128().to_be_bytes()].concat()
@@ -82,17 +88,43 @@ pub fn open_encoded<T: DeserializeOwned>(
     codec::decode_nested(&keyring.open(context, sealed)?).map_err(|_| SealError::Damaged)
 }
 
-/// Returns a revision's spec with its environment, given the plaintext of [`Revision::env`].
-pub fn restore_env(revision: &Revision, plaintext: Vec<u8>) -> Result<String, SealError> {
-    let env_json = into_text(plaintext)?;
-    spec::with_restored_env(&revision.spec_json, &env_json).ok_or(SealError::Damaged)
+/// Returns a revision's spec with its environment and its sealed fields.
+pub fn open_spec(revision: &Revision, keyring: &Keyring) -> Result<String, SealError> {
+    open_spec_with(revision, |context, sealed| keyring.open(context, sealed))
 }
 
-/// Returns a revision's spec with its environment.
-pub fn open_spec(revision: &Revision, keyring: &Keyring) -> Result<String, SealError> {
-    match &revision.env {
-        Some(env) => restore_env(revision, keyring.open(&env_context(revision.service), env)?),
-        None => Ok(revision.spec_json.clone()),
+/// Like [`open_spec`], with a function that opens one value in its context.
+pub fn open_spec_with(
+    revision: &Revision,
+    open: impl Fn(&[u8], &[u8]) -> Result<Vec<u8>, SealError>,
+) -> Result<String, SealError> {
+    let spec_json = match &revision.env {
+        Some(env) => {
+            let env_json = into_text(open(&env_context(revision.service), &env.0)?)?;
+            spec::with_restored_env(&revision.spec_json, &env_json).ok_or(SealError::Damaged)?
+        }
+        None => revision.spec_json.clone(),
+    };
+
+    let context = field_context(revision.service);
+    let mut fields = spec::listed_fields(&spec_json);
+    for field in &mut fields {
+        if let Some(sealed) = field.ciphertext() {
+            let json = open(&context, &sealed)?;
+            field.value = serde_json::from_slice(&json).map_err(|_| SealError::Damaged)?;
+        }
+    }
+    Ok(spec::with_fields(spec_json, fields))
+}
+
+/// Opens a script from a stored label of `service`, if it is a placeholder. A placeholder that does
+/// not open stays, and fails as a command.
+pub fn open_script(script: &mut Option<String>, service: ServiceId, keyring: &Keyring) {
+    if let Some(sealed) = script.as_deref().and_then(spec::ciphertext_in)
+        && let Ok(json) = keyring.open(&field_context(service), &sealed)
+        && let Ok(text) = serde_json::from_slice(&json)
+    {
+        *script = Some(text);
     }
 }
 

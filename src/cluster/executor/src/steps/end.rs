@@ -54,8 +54,9 @@ impl TaskMachine {
 
         // The error is replicated to nodes that must not get the task's secrets.
         let may_have_secrets = self.spec().is_none_or(|spec| {
-            let files = &spec.task.container.files;
-            files.iter().any(|file| file.kind == ObjectKind::Secret)
+            let container = &spec.task.container;
+            let mut files = container.files.iter();
+            container.has_sealed_fields() || files.any(|file| file.kind == ObjectKind::Secret)
         });
         if may_have_secrets {
             return format!(
@@ -130,7 +131,8 @@ impl TaskMachine {
 
     /// Ends an attempt whose container could not be started, with the phase `Rejected`.
     pub(crate) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
-        self.end_attempt(TaskPhase::Rejected, reason, ctx);
+        let reason = self.without_sealed_values(reason);
+        self.end_attempt(TaskPhase::Rejected, &reason, ctx);
     }
 
     /// Rejects the attempt and returns `true` if an engine operation has failed too often in a row.

@@ -39,6 +39,22 @@ fn spec_that_cannot_run_is_rejected_without_engine_operation() {
 }
 
 #[test]
+fn error_of_task_quotes_no_sealed_field() {
+    let mut spec = spec();
+    let container = &mut spec.task.container;
+    let label = peer_model::spec::SEALED_LABEL.to_owned();
+    container.labels.insert(label, r#"["Args"]"#.to_owned());
+    container.args = vec!["--key=hunter2".to_owned()];
+    container.rejection = Some("bad key: 'hunter2'".to_owned());
+
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, spec));
+    harness.run(secs(1));
+
+    assert_eq!(harness.status(1).error, "bad key: '***'");
+}
+
+#[test]
 fn engine_state_is_reported_once_per_change() {
     let mut harness = Harness::new();
     for _ in 0..2 {

@@ -115,9 +115,16 @@ async fn check_and_respond<F: Future<Output = Response>>(
     let response = admitted
         .run(&api, Box::pin(respond(api.clone(), route, request)))
         .await;
+
+    // Only a client of a socket has no certificate.
+    let labels = match caller.certificate {
+        Some(_) => redact::SealedLabels::Hidden,
+        None => redact::SealedLabels::Shown,
+    };
     match filter {
         Filter::None => response,
-        Filter::Redact => redact::response(response)
+        Filter::RedactEvents => redact::event_stream(response, labels),
+        Filter::Redact => redact::response(response, labels)
             .await
             .unwrap_or_else(ApiError::into_response),
     }

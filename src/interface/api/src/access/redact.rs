@@ -3,6 +3,12 @@
 //! Fields are matched by name at any depth and in any case. The rules therefore cover every copy of
 //! a spec in a response, and the responses of every engine version.
 
+mod events;
+mod sealed;
+
+pub use events::event_stream;
+pub use sealed::SealedLabels;
+
 use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -12,11 +18,11 @@ use serde_json::value::RawValue;
 
 /// Maximum size of a response. The task list of the largest cluster is far smaller.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
-/// Replaces the value of an environment variable.
+/// Replaces the value of an environment variable or of a sealed field.
 const PLACEHOLDER: &str = "<redacted>";
 
 /// Redacts a successful response. Fails if its body is not JSON.
-pub async fn response(response: Response) -> ApiResult {
+pub async fn response(response: Response, labels: SealedLabels) -> ApiResult {
     if !response.status().is_success() {
         return Ok(response);
     }
@@ -25,7 +31,7 @@ pub async fn response(response: Response) -> ApiResult {
     let bytes = axum::body::to_bytes(body, MAX_RESPONSE_BYTES)
         .await
         .map_err(unreadable)?;
-    let redacted = document(&bytes).map_err(unreadable)?;
+    let redacted = document(&bytes, labels).map_err(unreadable)?;
 
     // The body has changed, so these headers are no longer valid.
     parts.headers.remove(CONTENT_LENGTH);
@@ -38,34 +44,36 @@ fn unreadable(error: impl std::fmt::Display) -> ApiError {
 }
 
 /// Redacts a JSON document.
-fn document(bytes: &[u8]) -> serde_json::Result<Vec<u8>> {
+fn document(bytes: &[u8], labels: SealedLabels) -> serde_json::Result<Vec<u8>> {
     let Ok(items) = serde_json::from_slice::<Vec<&RawValue>>(bytes) else {
         let whole = serde_json::from_slice(bytes)?;
-        return serde_json::to_vec(&redact_raw(whole)?);
+        return serde_json::to_vec(&redact_raw(whole, labels)?);
     };
 
     // A list is parsed one element at a time, because a parsed value is many times larger.
     let redacted: Vec<_> = items
         .into_iter()
-        .map(redact_raw)
+        .map(|item| redact_raw(item, labels))
         .collect::<Result<_, _>>()?;
     serde_json::to_vec(&redacted)
 }
 
-fn redact_raw(raw: &RawValue) -> serde_json::Result<Box<RawValue>> {
+fn redact_raw(raw: &RawValue, labels: SealedLabels) -> serde_json::Result<Box<RawValue>> {
     let mut value = serde_json::from_str(raw.get())?;
-    redact("", &mut value);
+    redact("", &mut value, labels);
     serde_json::value::to_raw_value(&value)
 }
 
 /// Redacts the value of the field `name`, which is in lowercase.
-fn redact(name: &str, value: &mut Value) {
+fn redact(name: &str, value: &mut Value, labels: SealedLabels) {
+    sealed::redact_fields(value, labels);
+
     match value {
         // Operators choose these keys.
         _ if name == "labels" => {}
         Value::Array(items) => {
             for item in items {
-                redact(name, item);
+                redact(name, item, labels);
             }
         }
         Value::String(entry) if name == "env" => {
@@ -81,7 +89,7 @@ fn redact(name: &str, value: &mut Value) {
         Value::Object(fields) => {
             fields.retain(|key, _| !is_sensitive(name, &key.to_ascii_lowercase()));
             for (key, value) in fields {
-                redact(&key.to_ascii_lowercase(), value);
+                redact(&key.to_ascii_lowercase(), value, labels);
             }
         }
         _ => {}
@@ -117,8 +125,10 @@ mod tests {
             "State": { "Health": { "Status": "healthy", "Log": [{ "Output": "hunter2" }] } },
             "Version": { "Index": u64::MAX },
         }]);
-        let output: Value =
-            serde_json::from_slice(&document(input.to_string().as_bytes()).unwrap()).unwrap();
+        let output: Value = serde_json::from_slice(
+            &document(input.to_string().as_bytes(), SealedLabels::Hidden).unwrap(),
+        )
+        .unwrap();
         let expected = json!([{
             "JoinTokens": { "Worker": "", "Manager": "" },
             "Spec": { "Labels": labels, "LogDriver": { "Name": "splunk" } },
@@ -127,6 +137,6 @@ mod tests {
             "Version": { "Index": u64::MAX },
         }]);
         assert_eq!(output, expected);
-        assert!(document(b"not JSON").is_err());
+        assert!(document(b"not JSON", SealedLabels::Hidden).is_err());
     }
 }

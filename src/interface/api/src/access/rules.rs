@@ -14,6 +14,8 @@ pub enum Filter {
     None,
     /// The response is one JSON value, from which sensitive fields are removed.
     Redact,
+    /// The response has one event in each line, from which sensitive fields are removed.
+    RedactEvents,
 }
 
 /// Checks a grant against a route, as far as that needs no state of the cluster. Returns the filter
@@ -53,6 +55,10 @@ pub fn check(
         }
         Reach::Stack => permissions::check_stack(grant, named_object(segments))?,
         _ => {}
+    }
+
+    if segments == ["events"] {
+        return Ok(Filter::RedactEvents);
     }
     Ok(filter(grant.role, permission))
 }

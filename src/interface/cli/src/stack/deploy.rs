@@ -117,6 +117,7 @@ impl ComposeArgs {
         for warning in &stack.warnings {
             values.warn(warning, console);
         }
+        super::exposures::check_exposures(&stack, client).await?;
 
         // A build can take minutes, during which the folder and the services may change.
         let commit = current_commit(&stack.dir).unwrap_or_default();

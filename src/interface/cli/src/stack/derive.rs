@@ -3,22 +3,25 @@
 //! The *stored* manifest has what only its deploy could provide: built images, digests, sent
 //! content and the versions of secrets. It also has the record of its files. Loading that record
 //! gives the *base* with the release's own variables, and the *new* stack with the other ones. The
-//! difference between those two is merged into the stored manifest.
+//! difference between those two is merged into the stored manifest. `scope` then limits a
+//! change of variables to the services that use them.
 //!
 //! A *release* is one deploy of a stack, and its *manifest* has the resulting specs and objects. To
 //! *pin* an image is to add its digest. `Dialect::Project` marks a stack from `peer deploy`.
 
 mod merge;
+mod scope;
 #[cfg(test)]
 mod tests;
 
+use super::exposures::check_exposures;
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::{manifest_of, objects_of};
 use super::networks::check_networks;
 use super::proposal::{HiddenValues, Proposal, report_refusal};
 use super::validate::{check_lost_variables, check_project};
 use super::volumes::{check_external_volumes, label_volume_groups};
-use super::{deployed_services, stack_path};
+use super::{DeployedServices, deployed_services, stack_path};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
@@ -28,6 +31,7 @@ use peer_api_types::{
 };
 use peer_compose::{Content, Dialect, Source, Stack};
 use peer_model::spec::VOLUME_GROUP_LABEL;
+use scope::Usage;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a release is derived from.
@@ -50,19 +54,9 @@ impl Derivation<'_> {
         console: &mut Console,
     ) -> Result<Proposal, CliError> {
         let values = HiddenValues::new(&self.variables.values);
-        let refuse = |error, console: &mut Console| report_refusal(values.hide(error), console);
 
-        let loaded = self.load(client).await;
-        let (stored, base, new) = loaded.map_err(|error| refuse(error, console))?;
-
-        let known = BTreeSet::from_iter(&base.warnings);
-        for warning in new.warnings.iter().filter(|it| !known.contains(it)) {
-            values.warn(warning, console);
-        }
-
-        let mut merged = merge_stack(&stored, &base, new)?;
-        let completed = self.complete(&mut merged, &base, client, console).await;
-        completed.map_err(|error| refuse(error, console))?;
+        let merged = self.merge(&values, client, console).await;
+        let merged = merged.map_err(|error| report_refusal(values.hide(error), console))?;
 
         let request = ReleaseRequest {
             cause: self.cause.clone(),
@@ -79,20 +73,51 @@ impl Derivation<'_> {
         })
     }
 
-    /// Returns the stored manifest, the base and the new stack.
-    async fn load(&self, client: &Client) -> Result<(Manifest, Stack, Stack), CliError> {
+    async fn merge(
+        &self,
+        values: &HiddenValues,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<Merged, CliError> {
         let number = self.files_of;
-        let path = format!("{}/releases/{number}/manifest", stack_path(self.stack));
-        let stored: Manifest = client.get(&path).await?;
-
+        let stored = read_manifest(self.stack, number, client).await?;
         let Some(source) = Source::parse(&stored.source) else {
             let message = format!("release {number} has no record of its Compose files");
             return Err(CliError::new(message).hint("deploy the files with peer deploy"));
         };
 
+        let LoadedRelease { base, new, usage } = self.load(&source)?;
+        let known = BTreeSet::from_iter(&base.warnings);
+        for warning in new.warnings.iter().filter(|it| !known.contains(it)) {
+            values.warn(warning, console);
+        }
+
+        let mut merged = merge_stack(&stored, &base, new, &self.cause)?;
+        let deployed = deployed_services(self.stack, client).await?;
+
+        // A rollback writes all services, and is meant to drop the values that came later.
+        if self.cause == ReleaseCause::Variables {
+            let manifest = &mut merged.manifest;
+            self.limit_writes(manifest, &stored, &usage, &deployed, client)
+                .await?;
+
+            let mut written = deployed.clone();
+            written.retain(|name, _| usage.includes(name));
+            check_lost_variables(&merged.stack, &written)?;
+        }
+
+        self.complete(&mut merged, &base, &deployed, client, console)
+            .await?;
+        Ok(merged)
+    }
+
+    fn load(&self, source: &Source) -> Result<LoadedRelease, CliError> {
+        let values = &self.variables.values;
         let base = source.load()?;
-        let new = source.load_with(&self.variables.values, self.assigned)?;
-        Ok((stored, base, new))
+        let new = source.load_with(values, self.assigned)?;
+
+        let usage = Usage::new(&source.load_before(values, self.assigned)?, &new);
+        Ok(LoadedRelease { base, new, usage })
     }
 
     /// Makes the checks of a deploy, and pins the images that have changed.
@@ -100,16 +125,13 @@ impl Derivation<'_> {
         &self,
         merged: &mut Merged,
         base: &Stack,
+        deployed: &DeployedServices,
         client: &Client,
         console: &mut Console,
     ) -> Result<(), CliError> {
         let stack = &mut merged.stack;
-        let deployed = deployed_services(self.stack, client).await?;
 
-        // A rollback is meant to drop the values that came later.
-        if self.cause != ReleaseCause::Rollback {
-            check_lost_variables(stack, &deployed)?;
-        }
+        check_exposures(stack, client).await?;
         if stack.dialect == Dialect::Project {
             check_project(stack)?;
             // Only the volumes that the new variables add are checked.
@@ -122,12 +144,29 @@ impl Derivation<'_> {
         let mut pinner = ImagePinner::new(ResolveImage::Auto, stack.dialect, false);
         for service in &mut merged.manifest.services {
             if merged.unpinned.contains(&service.key) {
-                let note = pinner.complete(service, &deployed, client, console).await?;
+                let note = pinner.complete(service, deployed, client, console).await?;
                 stack.notes.extend(note);
             }
         }
         Ok(())
     }
+}
+
+/// Returns the manifest of a stack's release.
+pub async fn read_manifest(
+    stack: &str,
+    number: u64,
+    client: &Client,
+) -> Result<Manifest, CliError> {
+    let path = format!("{}/releases/{number}/manifest", stack_path(stack));
+    Ok(client.get(&path).await?)
+}
+
+/// The recorded files of a release, loaded with its own variables and with the other ones.
+struct LoadedRelease {
+    base: Stack,
+    new: Stack,
+    usage: Usage,
 }
 
 /// The result of a merge.
@@ -140,15 +179,24 @@ struct Merged {
 }
 
 /// Applies the difference between `base` and `new` to `stored`.
-fn merge_stack(stored: &Manifest, base: &Stack, mut new: Stack) -> Result<Merged, CliError> {
+fn merge_stack(
+    stored: &Manifest,
+    base: &Stack,
+    mut new: Stack,
+    cause: &ReleaseCause,
+) -> Result<Merged, CliError> {
     let unpinned = merge_services(stored, base, &mut new)?;
 
     for (image, build) in &new.builds {
-        if base.builds.get(image) != Some(build) {
-            new.notes.push(format!(
-                "the variables change the build of {image}, which takes effect at the next deploy"
-            ));
+        if base.builds.get(image) == Some(build) {
+            continue;
         }
+        if *cause != ReleaseCause::Rollback {
+            return Err(refusal(&format!("image {image}"), Conflict::Build));
+        }
+        new.notes.push(format!(
+            "the variables change the build of {image}, which takes effect at the next deploy"
+        ));
     }
 
     let mut manifest = manifest_of(&new);
@@ -240,10 +288,8 @@ fn keep_versions(
 }
 
 fn refusal(part: &str, conflict: Conflict) -> CliError {
-    let message = format!(
-        "{part}: the variables change {conflict}, which needs the project's folder; nothing was \
-         changed"
-    );
+    let message =
+        format!("{part}: the variables change {conflict}, which needs the project's folder");
     CliError::new(message).hint(
         "deploy from that folder with the value in the environment (NAME=VALUE peer deploy), and \
          then store it with peer env set",

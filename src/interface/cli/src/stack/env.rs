@@ -6,7 +6,7 @@
 use super::derive::Derivation;
 use super::files::{check_environment, check_forgotten_environment};
 use super::proposal::{MAX_ATTEMPTS, keeps_changing};
-use super::target::{open_folder, parse_environment, parse_stack_name};
+use super::target::{name_in_folder, open_folder, parse_environment, parse_stack_name};
 use super::watch::{DEFAULT_TIMEOUT, WatchOptions};
 use super::{read_variables, stack_path, stack_status};
 use crate::client::{Client, POLL_INTERVAL};
@@ -15,7 +15,8 @@ use crate::error::CliError;
 use crate::hidden_input;
 use crate::list::{self, ListArgs, Row};
 use clap::{Args, Subcommand};
-use peer_api_types::{ReleaseCause, StackState, StackStatus, StackVariables, StringMap};
+use peer_api_types::{Manifest, ReleaseCause, StackState, StackStatus, StackVariables, StringMap};
+use peer_compose::Source;
 use peer_model::limits::MAX_VARIABLES_BYTES;
 use peer_model::units::Nanos;
 use serde::de::IgnoredAny;
@@ -34,13 +35,13 @@ Examples:
 /// the shell that deploys override them. The cluster stores them encrypted.
 #[derive(Debug, Subcommand)]
 pub enum EnvCommand {
-    /// Set variables, and deploy the stack's current files with them
+    /// Set variables, and update the services that use them
     ///
-    /// The command needs no build. If the release fails, the services and the variables are rolled
+    /// The command needs no build, and changes nothing else. If the release fails, the services and the variables are rolled
     /// back.
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArgs),
-    /// Remove variables, and deploy the stack's current files without them
+    /// Remove variables, and update the services that use them
     #[command(after_help = "Examples:\n  peer env unset -e production LOG_LEVEL")]
     Unset(UnsetArgs),
     /// List the names of the variables
@@ -88,6 +89,9 @@ struct ChangeFlags {
 pub struct SetArgs {
     #[command(flatten)]
     flags: ChangeFlags,
+    /// Store the variables although the stack is unknown, or its deployed files do not use them
+    #[arg(long)]
+    force: bool,
     /// Variables to set; a single NAME takes its value from standard input
     #[arg(value_name = "NAME[=VALUE]", required = true)]
     assignments: Vec<String>,
@@ -115,6 +119,13 @@ pub struct LsArgs {
 /// The new values by name. `None` removes a variable.
 type Edits = BTreeMap<String, Option<String>>;
 
+/// What a command does with a variable that the deployed files do not use.
+#[derive(Clone, Copy, PartialEq)]
+enum Unused {
+    Accept,
+    Refuse,
+}
+
 /// Runs a `peer env` subcommand.
 pub async fn run(
     command: &EnvCommand,
@@ -125,11 +136,20 @@ pub async fn run(
         EnvCommand::Set(args) => {
             let mut edits = parse_assignments(&args.assignments)?;
             let stack = args.flags.target.name(client).await?;
+            if !args.force {
+                args.flags.target.check_known(&stack, client).await?;
+            }
 
             for (name, value) in edits.iter_mut().filter(|(_, value)| value.is_none()) {
                 *value = Some(read_value(name)?);
             }
-            change(&stack, &edits, &args.flags, client, console).await
+
+            let unused = if args.force {
+                Unused::Accept
+            } else {
+                Unused::Refuse
+            };
+            change(&stack, &edits, unused, &args.flags, client, console).await
         }
         EnvCommand::Unset(args) => {
             let mut edits = Edits::new();
@@ -138,7 +158,7 @@ pub async fn run(
             }
 
             let stack = args.flags.target.name(client).await?;
-            change(&stack, &edits, &args.flags, client, console).await
+            change(&stack, &edits, Unused::Accept, &args.flags, client, console).await
         }
         EnvCommand::Ls(args) => ls(args, client, console).await,
     }
@@ -156,6 +176,22 @@ impl StackFlags {
             check_forgotten_environment(loader.stack_name(), "--stack ", client).await?;
         }
         Ok(loader.stack_name().to_owned())
+    }
+
+    /// Fails for a stack that neither the cluster nor the project in this folder has.
+    async fn check_known(&self, stack: &str, client: &Client) -> Result<(), CliError> {
+        if self.stack.is_none() || stack_status(stack, client).await?.is_some() {
+            return Ok(());
+        }
+        if name_in_folder(None).is_ok_and(|name| name == stack) {
+            return Ok(());
+        }
+
+        let message = format!("the cluster has no stack {stack}; nothing was changed");
+        Err(CliError::new(message).hint(
+            "list the stacks with `peer stack ls`; to store variables before the first deploy, run \
+             the command in the project's folder without --stack, or add --force",
+        ))
     }
 }
 
@@ -227,7 +263,8 @@ fn read_value(name: &str) -> Result<String, CliError> {
     Ok(value)
 }
 
-/// Reads a whole value, without one line ending at its end.
+/// Reads a whole value. A single line loses its line ending, which `echo` and most generators add.
+/// Any other text is the content of a file, such as a key, and stays as it is.
 fn read_piped(input: impl Read) -> std::io::Result<String> {
     // Reading one more byte detects a value that is too large.
     let mut bytes = Vec::new();
@@ -243,6 +280,7 @@ fn read_piped(input: impl Read) -> std::io::Result<String> {
 
     let text = peer_compose::decode_text(&bytes).map_err(std::io::Error::other)?;
     let line = text.strip_suffix("\r\n").or(text.strip_suffix('\n'));
+    let line = line.filter(|line| !line.contains('\n'));
     Ok(line.unwrap_or(&text).to_owned())
 }
 
@@ -250,6 +288,7 @@ fn read_piped(input: impl Read) -> std::io::Result<String> {
 async fn change(
     stack: &str,
     edits: &Edits,
+    unused: Unused,
     flags: &ChangeFlags,
     client: &Client,
     console: &mut Console,
@@ -285,6 +324,9 @@ async fn change(
             assigned: &assigned,
         };
         let mut proposal = derivation.prepare(client, console).await?;
+        if unused == Unused::Refuse {
+            check_used(&assigned, &proposal.request.manifest, stack)?;
+        }
         proposal.request.variables = variables.values;
         proposal.request.limit_crashes = flags.timeout.is_none();
         options.apply_to(&mut proposal.request);
@@ -295,6 +337,27 @@ async fn change(
     }
 
     Err(keeps_changing(stack))
+}
+
+/// Fails for a name that the files of `manifest` do not use. It is probably misspelled, and the value
+/// that it was meant to replace would stay.
+fn check_used(names: &BTreeSet<String>, manifest: &Manifest, stack: &str) -> Result<(), CliError> {
+    let Some(source) = Source::parse(&manifest.source) else {
+        return Ok(());
+    };
+
+    let names = names.iter().map(String::as_str);
+    let unused = Vec::from_iter(names.filter(|name| !source.uses_held_variable(name)));
+    if unused.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the deployed files of stack {stack} do not use {}; nothing was changed",
+        unused.join(", ")
+    );
+    Err(CliError::new(message)
+        .hint("check the spelling; to store a variable for a later deploy, add --force"))
 }
 
 /// Waits until no release is active, because it is not known before which files the stack has.
@@ -363,8 +426,8 @@ mod tests {
     }
 
     #[test]
-    fn piped_value_loses_one_line_ending_and_is_bounded() {
-        for (input, value) in [("a", "a"), ("a \r\n", "a "), ("a\nb\n\n", "a\nb\n")] {
+    fn piped_value_is_exact_unless_it_is_one_line_and_is_bounded() {
+        for (input, value) in [("a", "a"), ("a \r\n", "a "), ("a\nb\n", "a\nb\n")] {
             assert_eq!(read_piped(input.as_bytes()).unwrap(), value);
         }
 

@@ -16,6 +16,7 @@ mod deploy;
 mod derive;
 mod diff;
 pub mod env;
+mod exposures;
 mod files;
 mod folder;
 mod history;

@@ -121,6 +121,15 @@ impl TaskContainer {
         let mut masker = Masker::of_environment(environment.unwrap_or_default());
         add_secrets(&mut masker, task, context).await?;
 
+        // A shell quotes parts of its script.
+        let service = task.task.service;
+        let querying = context
+            .agent
+            .query(move |core| core.query().sealed_labels(service));
+        for script in querying.await.map_err(unreachable)? {
+            masker.add_sealed_text(&script);
+        }
+
         container.masker = Arc::new(masker);
         Ok(container)
     }

@@ -23,6 +23,10 @@ pub struct Manifest {
     pub disabled_services: BTreeSet<String>,
     /// The repository that has the files.
     pub project: Project,
+    /// In a stored manifest, the services with [`WriteScope::Nothing`]. The cluster moves them here
+    /// from `services`, and returns them there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub untouched_services: Vec<ManifestService>,
     /// What a client needs to interpolate the files again. The cluster does not interpret it.
     pub source: String,
 }
@@ -122,6 +126,38 @@ pub struct ManifestService {
     pub depends_on: BTreeMap<String, Dependency>,
     /// The ID of the node that already has the data, for each unbound volume. The agent sets it.
     pub existing_volumes: StringMap,
+    /// How much of `spec` the release writes. The cluster never returns it.
+    #[serde(skip_serializing_if = "WriteScope::is_whole")]
+    pub scope: WriteScope,
+}
+
+/// The part of a spec that a release writes. Only a release of variables writes less than all.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub enum WriteScope {
+    /// The service gets the spec.
+    #[default]
+    Whole,
+    /// The service is neither written nor awaited, and need not exist.
+    Nothing,
+    /// The service gets what has changed since this spec, and keeps everything else.
+    ChangesSince(Box<EarlierSpec>),
+}
+
+impl WriteScope {
+    /// Returns true for [`Self::Whole`].
+    pub fn is_whole(&self) -> bool {
+        matches!(self, Self::Whole)
+    }
+}
+
+/// What an earlier release has given a service.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EarlierSpec {
+    /// The spec in that release's manifest.
+    pub spec: ServiceSpec,
+    /// The secrets and configs of `spec`, with the versions that the release has selected.
+    pub objects: Vec<ManifestObject>,
 }
 
 impl ManifestService {

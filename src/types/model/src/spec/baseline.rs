@@ -354,13 +354,19 @@ fn check_inner_labels(
     check_label_keys(field, labels.keys(), &INNER_LABELS)
 }
 
+/// Returns true if peer or Docker reads the label with this key.
+pub(super) fn is_reserved_label(key: &str) -> bool {
+    RESERVED_PREFIXES.iter().any(|it| key.starts_with(it))
+}
+
 fn check_label_keys<'a>(
     field: &str,
     keys: impl Iterator<Item = &'a String>,
     allowed: &[&str],
 ) -> Result<(), SpecError> {
-    for key in keys {
-        let is_reserved = RESERVED_PREFIXES.iter().any(|it| key.starts_with(it));
+    // Any client may have its own fields sealed.
+    for key in keys.filter(|key| *key != super::SEALED_LABEL) {
+        let is_reserved = is_reserved_label(key);
         let mut rests = allowed.iter().filter_map(|it| key.strip_prefix(it));
 
         if is_reserved && !rests.any(|rest| rest.is_empty() || rest.starts_with('.')) {

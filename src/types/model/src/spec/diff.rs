@@ -74,11 +74,12 @@ fn prune(value: Value) -> Option<Value> {
     }
 }
 
-/// Removes the fields that must not affect the comparison: the labels about the last deploy, the
-/// image's platforms, empty values and defaults.
+/// Removes the fields that must not affect the comparison: the labels about the last deploy and
+/// about sealed fields, the image's platforms, empty values and defaults.
 fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
     let mut spec = serde_json::from_value(canonical(json!(spec))).unwrap_or(spec);
     migrate_networks(&mut spec);
+    super::Sealing::default().write_to(&mut spec);
 
     if let Some(labels) = &mut spec.labels {
         labels.remove(DEPLOY_STAMP_LABEL);

@@ -24,6 +24,7 @@ mod https;
 pub(crate) mod jobs;
 mod json_cursor;
 mod labels;
+mod merge;
 mod parse;
 mod placement;
 pub(crate) mod ports;
@@ -31,6 +32,7 @@ mod published_port;
 mod references;
 mod schema;
 mod sealed_env;
+mod sealed_fields;
 mod security;
 mod size;
 mod task;
@@ -74,6 +76,7 @@ pub use jobs::schedule::{
     SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL, SCHEDULE_TIMEZONE_LABEL, Schedule,
 };
 pub use labels::node_label_warnings;
+pub use merge::{MergeConflict, merge_specs};
 pub use parse::{parse, parse_with_warnings, parse_without_files};
 pub use placement::{PlacementError, is_in_network};
 pub use ports::access::{PortAccess, PortAccessError, PortLabel, admits_more};
@@ -82,6 +85,10 @@ pub use ports::options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtoc
 pub use published_port::{Protocol, PublishMode, PublishedPort};
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
+pub use sealed_fields::{
+    ListedField, SEALED_LABEL, SealedField, SealedFields, Sealing, ciphertext_in, has_placeholder,
+    listed_fields, with_fields,
+};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
 pub use task::{
     Constraint, LogDriver, NodeAttribute, Placement, Resources, RestartCondition, RestartPolicy,

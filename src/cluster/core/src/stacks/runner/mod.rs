@@ -40,7 +40,7 @@ use observation::{Observation, Observer, Standing};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::DEFAULT_RELEASE_TIMEOUT;
 use peer_model::stacks::{Cause, Failure, Outcome, Phase, Release, ReleaseId, StepState};
-use peer_model::time::{MonoTime, Now};
+use peer_model::time::{MonoTime, Now, WallTime};
 use std::time::Duration;
 
 /// The in-memory state of a running release. It is not replicated, and a new leader rebuilds it.
@@ -138,7 +138,7 @@ impl Runner {
 
         if !matches!(decision, Decision::Continue) || release != stored {
             release.waited = self.waited;
-            changes.extend(record(release, decision, cluster, round));
+            changes.extend(record(release, decision, cluster, round.now.wall));
         }
         changes
     }
@@ -464,7 +464,7 @@ fn record(
     mut release: Release,
     decision: Decision,
     cluster: &mut ClusterState,
-    round: Round<'_>,
+    now: WallTime,
 ) -> Changes {
     let outcome = match decision {
         Decision::Continue => return vec![release.into_change()],
@@ -477,25 +477,30 @@ fn record(
         Decision::End(outcome) => outcome,
     };
 
-    // An undone release also restores the stack's earlier variables, unless another release is
-    // waiting. The manifest of that one already contains the new values.
     let mut changes = Changes::new();
-    let is_undone = release.has_reverted_services() || outcome == Outcome::Cancelled;
-    if is_undone && round.successor.is_none() {
-        changes.extend(restore_variables(&mut release, cluster));
+    if is_undone(&release, outcome) {
+        changes.extend(restore_variables(&mut release, cluster, now));
+    } else if release.earlier_variables.is_some() && !release.failures.is_empty() {
+        let note = "the variables keep their new values, because a service has them";
+        release.add_note(note.to_owned());
     }
 
-    changes.extend(history::end(
-        release,
-        outcome,
-        &cluster.store,
-        round.now.wall,
-    ));
+    changes.extend(history::end(release, outcome, &cluster.store, now));
     changes
 }
 
-/// Returns the change that gives a stack the variables from before `release`, if it has set any.
-fn restore_variables(release: &mut Release, cluster: &mut ClusterState) -> Changes {
+/// Returns true if the stack does not run a release that ends with `outcome`.
+fn is_undone(release: &Release, outcome: Outcome) -> bool {
+    match outcome {
+        Outcome::Succeeded | Outcome::Applied => false,
+        Outcome::Cancelled => true,
+        _ => release.has_reverted_services() || !release.has_changed_services(),
+    }
+}
+
+/// Returns the changes that give a stack the variables from before `release`, if it has set any. They
+/// also end a waiting release, whose manifest has the values of this one.
+fn restore_variables(release: &mut Release, cluster: &mut ClusterState, now: WallTime) -> Changes {
     let Some(sealed) = &release.earlier_variables else {
         return Changes::new();
     };
@@ -508,5 +513,20 @@ fn restore_variables(release: &mut Release, cluster: &mut ClusterState) -> Chang
     }
 
     release.add_note("the variables have their earlier values again".to_owned());
-    vec![stack.into_change()]
+    let mut changes = vec![stack.into_change()];
+
+    if let Some(waiting) = History::of(&release.stack, &cluster.store).waiting() {
+        let mut waiting = waiting.clone();
+        waiting.add_failure(Failure {
+            message: format!(
+                "it was prepared with the variables of release {}, which were rolled back; it has \
+                 changed nothing",
+                release.number
+            ),
+            hint: "deploy again, which uses the earlier values".to_owned(),
+            ..Failure::default()
+        });
+        changes.extend(history::end(waiting, Outcome::Failed, &cluster.store, now));
+    }
+    changes
 }

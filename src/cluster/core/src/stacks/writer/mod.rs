@@ -7,6 +7,7 @@ mod harm;
 mod objects;
 mod restarts;
 mod restore;
+mod scope;
 mod services;
 mod versions;
 

@@ -68,9 +68,10 @@ impl Writer<'_> {
         };
         let entry = &self.draft.manifest.services[index as usize];
 
-        let mut spec = entry.spec.clone();
-        let is_resolved = self.resolve(&mut spec).is_ok();
-        let Some(deployed) = self.own_service(entry.name()).filter(|_| is_resolved) else {
+        let Ok(mut spec) = self.spec_to_write(entry) else {
+            return true;
+        };
+        let Some(deployed) = self.own_service(entry.name()) else {
             return true;
         };
         keep_operator_settings(&mut spec, deployed.spec);
@@ -109,8 +110,7 @@ impl Writer<'_> {
 
     fn write_entry(&mut self, entry: &ManifestService) -> Result<StepState, RequestError> {
         let name = entry.name();
-        let mut spec = entry.spec.clone();
-        self.resolve(&mut spec)?;
+        let mut spec = self.spec_to_write(entry)?;
 
         let Some(deployed) = self.own_service(name) else {
             return self.create_service(entry, spec);
@@ -396,13 +396,16 @@ pub(super) fn service_change(verb: Verb, name: &str) -> Change {
 
 /// Whether a release has left a job suspended, although its files do not.
 #[derive(PartialEq)]
-enum Suspension {
+pub(super) enum Suspension {
     Kept,
     AsInFiles,
 }
 
 /// Keeps what an operator has set on the deployed service, and the files cannot or do not mention.
-fn keep_operator_settings(spec: &mut ServiceSpec, old: &spec::ServiceSpec) -> Suspension {
+pub(super) fn keep_operator_settings(
+    spec: &mut ServiceSpec,
+    old: &spec::ServiceSpec,
+) -> Suspension {
     // A change of the counter of `service update --force` would replace all tasks.
     spec.task_mut().force_update = Some(old.task.force_update);
 

@@ -10,8 +10,10 @@ use crate::query::Query;
 use crate::trust::autolock::Autolock;
 use crate::trust::sealing;
 use peer_crypto::{Keyring, UnlockKey};
+use peer_model::ids::ServiceId;
 use peer_model::record::{Key, Value};
 use peer_model::services::Revision;
+use peer_model::spec;
 use peer_model::trust::sealed::{MetricsToken, Sealed};
 
 impl Query<'_> {
@@ -74,6 +76,20 @@ impl Query<'_> {
         let keyring = self.cluster.keys.keyring();
         let plaintext = keyring.open(MetricsToken::SEAL_CONTEXT, &record.token)?;
         Ok(sealing::into_text(plaintext)?)
+    }
+
+    /// Returns the values of a service's sealed labels, or of its owner's.
+    pub fn sealed_labels(&self, id: ServiceId) -> Vec<String> {
+        let store = &self.cluster.store;
+        let owner = store.service(id).and_then(|it| it.owner).unwrap_or(id);
+        let current = store
+            .service(owner)
+            .and_then(|it| store.revision(owner, it.current));
+
+        let spec_json = current.map(|it| self.spec_json(it)).unwrap_or_default();
+        let fields = spec::listed_fields(&spec_json);
+        let labels = fields.iter().filter(|field| !field.is_in_task());
+        Vec::from_iter(labels.filter_map(|field| Some(field.value.as_str()?.to_owned())))
     }
 
     /// Returns a revision's spec with its environment. Without the key, the spec keeps its

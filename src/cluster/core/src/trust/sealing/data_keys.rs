@@ -4,14 +4,16 @@
 //! its own *data key*, and bound to a *context* that names its object. A worker lacks the cluster
 //! key from which those keys derive, so it must request them to *open* (decrypt) the values.
 
-use super::{MAX_REQUESTED_TASKS, auth_context, env_context, object_context};
+use super::{MAX_REQUESTED_TASKS, auth_context, env_context, field_context, object_context};
 use crate::cluster::{ClusterState, SpecCache};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::{Key, Term};
+use peer_model::spec;
 use peer_model::tasks::Task;
 use peer_model::trust::sealed::DataKey;
 use peer_store::Store;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A response covers no further task once it has this many keys. The others are requested again.
@@ -39,7 +41,7 @@ impl ClusterState {
             }
 
             for (context, sealed) in values_of_task(task, &self.store, &self.specs) {
-                if let Ok(key) = self.keys.keyring().data_key(&context, sealed) {
+                if let Ok(key) = self.keys.keyring().data_key(&context, &sealed) {
                     keys.insert(key.id, key);
                 }
             }
@@ -70,7 +72,7 @@ pub fn values_of_task<'a>(
     task: &Task,
     store: &'a Store,
     specs: &SpecCache,
-) -> Vec<(Vec<u8>, &'a [u8])> {
+) -> Vec<(Vec<u8>, Cow<'a, [u8]>)> {
     let Some(revision) = store.revision(task.service, task.revision) else {
         return Vec::new();
     };
@@ -82,14 +84,21 @@ pub fn values_of_task<'a>(
     for file in &spec.task.container.files {
         if let Some(object) = store.object(file.kind, file.id.object()) {
             let context = object_context(object.kind, object.id);
-            values.push((context, object.data.as_slice()));
+            values.push((context, Cow::from(object.data.as_slice())));
         }
     }
     if let Some(env) = &revision.env {
-        values.push((env_context(task.service), env.as_ref()));
+        values.push((env_context(task.service), Cow::from(env.0.as_slice())));
     }
     if let Some(auth) = &revision.registry_auth {
-        values.push((auth_context(task.service), auth.as_ref()));
+        values.push((auth_context(task.service), Cow::from(auth.0.as_slice())));
+    }
+
+    // A template of the task may read a label of its service.
+    for field in spec::listed_fields(&revision.spec_json) {
+        if let Some(sealed) = field.ciphertext() {
+            values.push((field_context(task.service), Cow::from(sealed)));
+        }
     }
     values
 }

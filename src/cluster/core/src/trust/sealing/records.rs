@@ -3,7 +3,8 @@
 //! See [`super`] for *seal*, *open*, *context*, *data key* and *placeholder*.
 
 use super::{
-    NO_RANDOMNESS, UNLOCK_KEY_CONTEXT, auth_context, env_context, object_context, open_spec,
+    NO_RANDOMNESS, UNLOCK_KEY_CONTEXT, auth_context, env_context, field_context, object_context,
+    open_spec,
 };
 use crate::cluster::keys::ClusterKeys;
 use crate::io::RequestError;
@@ -40,12 +41,30 @@ impl ClusterKeys {
     /// those that are restored from a backup.
     pub fn seal_value(&self, mut value: Value) -> Result<Value, RequestError> {
         if let Value::Revision(revision) = &mut value {
+            self.seal_fields(revision)?;
             self.seal_env(revision)?;
         }
         for (context, bytes) in sealed_fields(&mut value) {
             *bytes = self.keyring().seal(&context, bytes, NO_RANDOMNESS)?.0;
         }
         Ok(value)
+    }
+
+    /// Replaces the listed fields of a revision's spec with their placeholders.
+    fn seal_fields(&self, revision: &mut Revision) -> Result<(), RequestError> {
+        let context = field_context(revision.service);
+
+        let mut fields = spec::listed_fields(&revision.spec_json);
+        for field in &mut fields {
+            let text = field.value.to_string();
+            let sealed = self
+                .keyring()
+                .seal(&context, text.as_bytes(), NO_RANDOMNESS)?;
+            field.value = field.field.placeholder(&field.value, &sealed.0);
+        }
+
+        revision.spec_json = spec::with_fields(std::mem::take(&mut revision.spec_json), fields);
+        Ok(())
     }
 
     /// Moves the environment from a revision's spec into its sealed field.

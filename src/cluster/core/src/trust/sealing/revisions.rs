@@ -4,12 +4,12 @@
 //! to decrypt it. Its *context* ties it to one service. The stored spec has a *placeholder* instead
 //! of the environment's variables.
 
-use super::{NO_RANDOMNESS, auth_context, env_context};
+use super::{NO_RANDOMNESS, auth_context, env_context, field_context};
 use crate::io::RequestError;
 use peer_crypto::{Keyring, data_key_id};
 use peer_model::ids::ServiceId;
 use peer_model::services::Revision;
-use peer_model::spec;
+use peer_model::spec::{self, ListedField};
 use peer_model::trust::sealed::Sealed;
 use peer_store::Store;
 
@@ -27,31 +27,70 @@ pub struct RevisionSealer<'a> {
 }
 
 impl RevisionSealer<'_> {
-    /// Seals the environment `env` of a spec. Returns the spec with a placeholder instead of the
-    /// environment, and the sealed environment.
+    /// Seals the listed fields of a spec, and its environment `env`. Returns the spec with
+    /// placeholders, and the sealed environment.
     pub fn seal_spec(
         &self,
         spec_json: String,
         env: &[String],
     ) -> Result<(String, Option<Sealed>), RequestError> {
+        let spec_json = self.seal_fields(spec_json)?;
         if env.is_empty() {
             return Ok((spec_json, None));
         }
 
         // The client has sent back a placeholder. Sealing it would lose the real environment.
         if spec::has_env_placeholder(env) {
-            let reason = "the spec was read from a node without the cluster key: read it again \
-                from a full node";
-            return Err(RequestError::invalid_field(
-                "TaskTemplate.ContainerSpec.Env",
-                reason,
-            ));
+            return Err(placeholder_error("TaskTemplate.ContainerSpec.Env"));
         }
 
         let context = env_context(self.service);
         let sealed = self.seal(&context, &spec::env_json(env), |revision| &revision.env)?;
         let stored_spec = spec::with_env_placeholder(&spec_json, env, data_key_id(&sealed.0)?);
         Ok((stored_spec, Some(sealed)))
+    }
+
+    /// Replaces each listed field with its placeholder.
+    fn seal_fields(&self, spec_json: String) -> Result<String, RequestError> {
+        let mut fields = spec::listed_fields(&spec_json);
+        if fields.is_empty() {
+            return Ok(spec_json);
+        }
+
+        let revisions = self.reusable_revisions().into_iter();
+        let stored = Vec::from_iter(revisions.map(|it| spec::listed_fields(&it.spec_json)));
+        let context = field_context(self.service);
+
+        for field in &mut fields {
+            let text = field.value.to_string();
+            if spec::has_placeholder(&text) {
+                return Err(placeholder_error("TaskTemplate"));
+            }
+
+            // A leader of the previous release stores a listed field in plain text. Sealing that
+            // value now would replace the tasks.
+            let is_same = |old: &ListedField| old.is_same_field(field) && old.value == field.value;
+            if stored
+                .first()
+                .is_some_and(|current| current.iter().any(is_same))
+            {
+                continue;
+            }
+
+            let same_fields = stored
+                .iter()
+                .flatten()
+                .filter(|old| old.is_same_field(field));
+            let mut known = same_fields.filter_map(ListedField::ciphertext).map(Sealed);
+            let sealed = match known.find(|sealed| self.opens_to(sealed, &context, &text)) {
+                Some(sealed) => sealed,
+                None => self
+                    .keyring
+                    .seal(&context, text.as_bytes(), NO_RANDOMNESS)?,
+            };
+            field.value = field.field.placeholder(&field.value, &sealed.0);
+        }
+        Ok(spec::with_fields(spec_json, fields))
     }
 
     /// Seals registry credentials.
@@ -112,4 +151,10 @@ impl RevisionSealer<'_> {
         let plaintext = self.keyring.open(context, sealed);
         plaintext.is_ok_and(|plaintext| plaintext == text.as_bytes())
     }
+}
+
+fn placeholder_error(field: &str) -> RequestError {
+    let reason =
+        "the spec was read from a node without the cluster key: read it again from a full node";
+    RequestError::invalid_field(field, reason)
 }

@@ -6,15 +6,15 @@
 
 use crate::stack::folder::mounts_of;
 use peer_api_types::{Mount, MountType, ServiceSpec};
-use peer_model::spec::PRE_START_LABEL;
-use serde_json::{Map, Value, json};
-use std::collections::BTreeSet;
+use peer_model::spec::merge_specs;
 
 /// A change that only a deploy from the project's folder can make.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 pub enum Conflict {
     #[error("an image that is built")]
     BuiltImage,
+    #[error("the inputs of the build")]
+    Build,
     #[error("a mounted path")]
     Path,
     #[error("a secret or config that comes from a file")]
@@ -69,8 +69,7 @@ impl SpecVersions<'_> {
             stored.container_mut().mounts = Some(self.merge_mounts()?);
         }
 
-        let merged = merge(&json!(base), &json!(self.new), &json!(stored))?;
-        serde_json::from_value(merged).map_err(|_| Conflict::ReplacedValue)
+        merge_specs(&base, self.new, &stored).map_err(|_| Conflict::ReplacedValue)
     }
 
     fn merge_mounts(&self) -> Result<Vec<Mount>, Conflict> {
@@ -109,60 +108,4 @@ fn remove_pin(stored: &mut ServiceSpec, base: &ServiceSpec) {
     if let Some(placement) = &mut stored.task_mut().placement {
         placement.platforms = None;
     }
-}
-
-/// Applies the change from `base` to `new` to the value `stored`. If the variables and the deploy
-/// have both changed it, the merge continues item by item or field by field. Fails if both have
-/// changed the same value differently. Null stands for an absent field.
-fn merge(base: &Value, new: &Value, stored: &Value) -> Result<Value, Conflict> {
-    if base == new || new == stored {
-        return Ok(stored.clone());
-    }
-    if base == stored {
-        return Ok(new.clone());
-    }
-
-    if let (Value::Array(base), Value::Array(new), Value::Array(stored)) = (base, new, stored)
-        && base.len() == new.len()
-        && base.len() == stored.len()
-    {
-        let items = base.iter().zip(new).zip(stored);
-        let merged = items.map(|((base, new), stored)| merge(base, new, stored));
-        return merged.collect();
-    }
-
-    let all = [base, new, stored];
-    if !all.iter().all(|value| value.is_object() || value.is_null()) {
-        return Err(Conflict::ReplacedValue);
-    }
-
-    let objects = all.into_iter().filter_map(Value::as_object);
-    let mut merged = Map::new();
-    for key in BTreeSet::from_iter(objects.flat_map(Map::keys)) {
-        let merge_field = if key == PRE_START_LABEL {
-            merge_steps
-        } else {
-            merge
-        };
-
-        let value = merge_field(&base[key], &new[key], &stored[key])?;
-        if !value.is_null() {
-            merged.insert(key.clone(), value);
-        }
-    }
-    Ok(Value::Object(merged))
-}
-
-/// Merges the label with the pre-start steps. It has JSON, in which a deploy pins built images.
-fn merge_steps(base: &Value, new: &Value, stored: &Value) -> Result<Value, Conflict> {
-    if let Ok(merged) = merge(base, new, stored) {
-        return Ok(merged);
-    }
-
-    let parse = |label: &Value| {
-        let text = label.as_str().unwrap_or_default();
-        serde_json::from_str::<Value>(text).map_err(|_| Conflict::ReplacedValue)
-    };
-    let merged = merge(&parse(base)?, &parse(new)?, &parse(stored)?)?;
-    Ok(Value::String(merged.to_string()))
 }

@@ -54,7 +54,12 @@ fn derive(text: &str) -> Result<Merged, CliError> {
     let source = Source::parse(&stored.source).unwrap();
 
     let new = source.load_with(&with_value("2"), &BTreeSet::new());
-    merge_stack(&stored, &source.load().unwrap(), new.unwrap())
+    merge_stack(
+        &stored,
+        &source.load().unwrap(),
+        new.unwrap(),
+        &ReleaseCause::Variables,
+    )
 }
 
 #[test]
@@ -107,13 +112,6 @@ fn only_secret_from_changed_variable_gets_new_content() {
 }
 
 #[test]
-fn changed_build_argument_is_noted() {
-    let merged = derive("services: {web: {build: {context: ., args: [V]}}}").unwrap();
-
-    assert!(merged.stack.notes.concat().contains("at the next deploy"));
-}
-
-#[test]
 fn service_of_newly_enabled_profile_is_added() {
     let text = "services: {a: {image: x}, b: {image: y, profiles: ['$V']}}";
     let stored = deploy(text);
@@ -122,7 +120,13 @@ fn service_of_newly_enabled_profile_is_added() {
     variables.insert("COMPOSE_PROFILES".to_owned(), "1".to_owned());
 
     let new = source.load_with(&variables, &BTreeSet::new()).unwrap();
-    let merged = merge_stack(&stored, &source.load().unwrap(), new).unwrap();
+    let merged = merge_stack(
+        &stored,
+        &source.load().unwrap(),
+        new,
+        &ReleaseCause::Variables,
+    )
+    .unwrap();
 
     assert_eq!(merged.manifest.services[1].name(), "st_b");
     assert_eq!(Vec::from_iter(merged.unpinned), ["b"]);
@@ -131,6 +135,10 @@ fn service_of_newly_enabled_profile_is_added() {
 #[test]
 fn change_that_needs_the_folder_is_refused() {
     for (text, cause) in [
+        (
+            "services: {web: {build: {context: ., args: [V]}}}",
+            "image st_web:latest: the variables change the inputs of the build",
+        ),
         (
             "services: {a: {image: x, volumes: ['./conf$V:/c']}}",
             "services.a: the variables change a mounted path",

@@ -55,6 +55,14 @@ const LABELS: [&str; 10] = [
     TIMEOUT,
 ];
 
+/// The labels with scripts, which may be sealed.
+pub(super) const COMMAND_LABELS: [&str; 4] = [
+    DUMP_COMMAND,
+    RESTORE_COMMAND_LABEL,
+    PRE_COMMAND,
+    POST_COMMAND,
+];
+
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Where, when and how the bound volumes of a service are backed up.

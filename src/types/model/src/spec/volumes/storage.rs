@@ -110,7 +110,7 @@ impl Mount {
     }
 
     /// Returns the string at a JSON pointer within `VolumeOptions`.
-    pub(super) fn volume_option(&self, pointer: &str) -> Option<&str> {
+    pub(in crate::spec) fn volume_option(&self, pointer: &str) -> Option<&str> {
         self.options
             .get("VolumeOptions")?
             .pointer(pointer)

@@ -78,6 +78,10 @@ pub(super) fn service_feature(service: &Service) -> Feature {
 /// An older agent would ignore the label of a standby. One of version 1 cannot parse a spec that has
 /// a later label of the backup policy.
 pub(super) fn revision_feature(revision: &Revision) -> Feature {
+    // An older agent would run a placeholder as the command.
+    if spec::has_placeholder(&revision.spec_json) {
+        return Feature::LATEST;
+    }
     if has_route_rules(&revision.spec_json) {
         return Feature {
             name: "a rule of a route",

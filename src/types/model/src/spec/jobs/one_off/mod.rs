@@ -15,6 +15,7 @@ use crate::spec::canonical::items_mut;
 use crate::spec::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
 use crate::spec::edit::edit;
 use crate::spec::json_cursor::quoted;
+use crate::spec::sealed_fields::{SEALED_LABEL, one_off_label};
 use crate::spec::volumes::{ANONYMOUS_VOLUMES_LABEL, UNBOUND_LABEL};
 use crate::spec::{DOCKER_SOCKET_LABEL, SHARED_LABEL, STATELESS_LABEL, ServiceSpec, SpecError};
 use crate::tasks::Slot;
@@ -78,6 +79,9 @@ impl OneOff {
 
             let container = &mut spec["TaskTemplate"]["ContainerSpec"];
             self.edit_process(container, owner);
+            if let Some(fields) = one_off_label(owner) {
+                container["Labels"][SEALED_LABEL] = json!(fields);
+            }
             self.edit_mounts(container, owner, owner_id);
         })
     }
@@ -209,7 +213,7 @@ fn make_unreachable(spec: &mut Value) {
     remove_field(container, "Hostname");
 
     if let Some(Value::Object(labels)) = container.get_mut("Labels") {
-        labels.retain(|key, _| key == DOCKER_SOCKET_LABEL);
+        labels.retain(|key, _| key == DOCKER_SOCKET_LABEL || key == SEALED_LABEL);
     }
 }
 
