@@ -42,6 +42,21 @@ async fn change_that_the_cluster_cannot_apply_is_refused_by_the_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_stack_with_the_name_of_a_service_is_refused() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let services = [greeter("db", "", ""), greeter("st", "", "")];
+    write_project(&cli, &services.join(", "));
+
+    let output = cli.try_run(0, "deploy db --dry-run").await;
+    output.expect_error("db is a service of this project");
+    cli.run(0, "deploy st --dry-run").await;
+
+    cli.run(0, "stack deploy -d -c compose.yaml db").await;
+    cli.run(0, "deploy db --dry-run").await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deploy_removes_the_services_that_a_first_deploy_would_lack() {
     let cli = CliHarness::start(PEER, 1).await;
     let kept = [

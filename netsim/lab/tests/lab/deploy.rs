@@ -87,15 +87,15 @@ const PROJECT: &str = r#"
 git init -q .
 mkdir -p 'site/a b' uploads src
 echo one > site/index.html
-touch 'site/a b/é{{' empty.conf src/main
+touch 'site/a b/é{{' empty.conf
+echo code > src/main
 printf '#!/bin/sh\necho ran\n' > init.sh
 chmod 755 init.sh
 ln -s index.html site/link
-echo local > uploads/local
 echo KEY=hunter2 > app.env
 chmod 600 app.env
 printf 'uploads\napp.env\n' | tee .gitignore > .dockerignore
-printf 'FROM IMAGE\nCOPY src /app/src\nCOPY src /app/modules\n' > Dockerfile
+printf 'FROM IMAGE\nCOPY src /app/src\nCOPY src /app/modules\nVOLUME /app/db\n' > Dockerfile
 
 cat > compose.yaml <<'END'
 x-service: &service
@@ -161,27 +161,33 @@ fn content_travels_with_each_deploy_and_data_stays() {
         ("/init.sh", "ran"),
         ("stat -c %a /app.env; cat /app.env", "600\nKEY=hunter2"),
         ("touch /site/x || touch /init.sh || echo denied", "denied"),
+        ("cat /app/src/main /app/modules/main", "code\ncode"),
+        ("touch /app/x || touch /app/modules/x || echo no", "no"),
+        ("touch /app/state/x /app/db/x && echo yes", "yes"),
         ("cd /site/new/uploads; echo kept > photo; ls", "photo"),
     ] {
         assert_eq!(in_web(&cluster, script), expected, "{script}");
     }
 
     let before = containers(&cluster);
-    in_project(&cluster, "touch site/index.html");
+    in_project(
+        &cluster,
+        "touch site/index.html; echo local > uploads/local",
+    );
     let plan = deploy();
     assert!(plan.contains("Stack shop has no changes"), "{plan}");
     assert_eq!(containers(&cluster), before);
 
-    let read = "cat /site/index.html /site/new/uploads/photo";
-    in_project(&cluster, "echo two > site/index.html");
+    let read = "cat /site/index.html /site/new/uploads/photo /app/src/main /app/state/x";
+    in_project(&cluster, "echo two | tee site/index.html > src/main");
     deploy();
-    assert_eq!(in_web(&cluster, read), "two\nkept");
+    assert_eq!(in_web(&cluster, read), "two\nkept\ntwo");
 
     // A node that lacks the earlier files gets them from another node.
     let images = "docker images -q 'peer.internal/peer-content/*'";
     cluster.run(2, &format!("docker rmi $({images})"));
     cluster.peer(1, &["stack", "rollback", "shop"]);
-    assert_eq!(in_web(&cluster, read), "one\nkept");
+    assert_eq!(in_web(&cluster, read), "one\nkept\ncode");
     let edge = cluster.wait_container(2, "shop_edge");
     assert_eq!(cluster.exec(2, &edge, "cat /site/link").trim(), "one");
 

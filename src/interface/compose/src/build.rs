@@ -16,6 +16,7 @@ pub use inputs::{AdditionalContext, Build, BuildSecret, DockerfileSource};
 
 use crate::context::{Context, LoadReport};
 use crate::convert::references;
+use crate::environment_files::files_with_values;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::load::is_enabled;
@@ -218,24 +219,17 @@ fn by_image(
     Ok(builds)
 }
 
-/// Returns the paths in every `env_file` and in the `file` of every secret. The conversion of these
-/// keys reports their errors.
-fn private_files(merged: &Value, context: &Context<'_>) -> BTreeSet<PathBuf> {
-    let section = |key: &str| merged[key].as_object().into_iter().flatten();
+/// Returns the files with the values of services and secrets, also those that the environment reads
+/// in their place. The conversion of their keys reports their errors.
+pub fn private_files(merged: &Value, context: &Context<'_>) -> BTreeSet<PathBuf> {
+    let mut files = BTreeSet::new();
 
-    let mut entries = Vec::from_iter(section("secrets").map(|(_, secret)| &secret["file"]));
-    for (_, service) in section("services") {
-        match &service["env_file"] {
-            Value::Array(files) => entries.extend(files),
-            file => entries.push(file),
-        }
+    for written in files_with_values(merged) {
+        let path = context.path(written);
+        files.extend(context.selection.own_file(&path));
+        files.insert(path);
     }
-
-    entries
-        .into_iter()
-        .filter_map(|entry| entry.get("path").unwrap_or(entry).as_str())
-        .map(|path| context.path(path))
-        .collect()
+    files
 }
 
 /// Returns the name and tag of the image that a service builds.

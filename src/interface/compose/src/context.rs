@@ -3,6 +3,7 @@
 
 use crate::dialect::Dialect;
 use crate::error::ComposeError;
+use crate::field::Field;
 use crate::files::Files;
 use crate::held::HeldUse;
 use crate::interpolate::MAX_EXPANDED_BYTES;
@@ -43,6 +44,13 @@ impl Context<'_> {
         } else {
             clean(&self.dir.join(path))
         }
+    }
+
+    /// Like [`Self::path`], for a file whose content reaches a task or a build. `field` names it.
+    /// See [`Selection::own_file`].
+    pub fn own_file(&self, field: &Field<'_>, text: &str) -> Result<PathBuf, ComposeError> {
+        let own = self.selection.own_file(&self.path(text));
+        own.map_err(|error| field.error(error))
     }
 
     /// Replaces a leading `~` with `$HOME`, if that variable is set.

@@ -90,6 +90,8 @@ pub fn convert(
         services,
         dir: context.dir.to_owned(),
         file_names: context.selection.names(),
+        selection: context.selection.clone(),
+        private_files: crate::build::private_files(merged, context),
         // `Loader::load` completes the remaining fields.
         source: String::new(),
         files: Vec::new(),

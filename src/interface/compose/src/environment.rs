@@ -90,10 +90,15 @@ fn read_env_file(
     definitions: &mut Definitions,
 ) -> Result<(), ComposeError> {
     // The entry is either `{path: FILE, required: BOOL, format: raw}` or only the path.
-    let path = context.path(&entry.get("path").as_ref().unwrap_or(entry).text()?);
+    let written = entry.get("path").as_ref().unwrap_or(entry).text()?;
+    let path = context.own_file(entry, &written)?;
     let is_required = entry.optional("required", Field::boolean)?.unwrap_or(true);
     if !is_required && !context.files.exists(&path) {
         return Ok(());
+    }
+    if path != context.path(&written) && !context.files.exists(&path) {
+        let own = context.selection.name_of(&path);
+        return Err(entry.error(KeyError::MissingOwnFile { written, own }));
     }
 
     let is_raw = match entry.non_empty("format")? {
@@ -154,7 +159,7 @@ fn labels(
 ) -> Result<BTreeMap<String, String>, ComposeError> {
     let mut definitions = Definitions::new();
     for entry in service.one_or_many("label_file")? {
-        let path = context.path(&entry.text()?);
+        let path = context.own_file(&entry, &entry.text()?)?;
         let text = context
             .files
             .text(&path)

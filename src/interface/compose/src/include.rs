@@ -153,7 +153,11 @@ fn load(
         files.push(ComposeFile::parse(&path, &text, context.dialect, report)?);
     }
 
-    let mut env_files = Vec::from_iter(include.env_files.iter().map(absolute));
+    let mut env_files = Vec::new();
+    for path in &include.env_files {
+        let own = context.selection.own_file(&absolute(path));
+        env_files.push(own.map_err(|error| entry.error(error))?);
+    }
     let dotenv = context.selection.dotenv_in(&dir);
     if env_files.is_empty() && context.files.exists(&dotenv) {
         env_files.push(dotenv);

@@ -164,6 +164,8 @@ pub fn check(field: &Field<'_>, place: &str, context: &Context<'_>, report: &mut
             Fate::LeftOut(consequence) => {
                 report.warn(&child.path, format!("left out, so {consequence}"));
             }
+            // An older client may have left the key out. Its release must still load.
+            Fate::Refused(_) if context.files.is_record() => {}
             Fate::Refused(reason) => report.refused.push(child.error(KeyError::Refused(reason))),
         }
     }

@@ -43,6 +43,7 @@ mod dialect;
 mod document;
 mod env_file;
 mod environment;
+mod environment_files;
 mod error;
 mod extends;
 mod field;
@@ -81,6 +82,7 @@ pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSou
 pub use context::clean;
 pub use dialect::{Dialect, Rule};
 pub use env_file::EnvFileError;
+pub use environment_files::{ForeignFile, is_dotenv};
 pub use error::{
     ComposeError, ExtendsError, IncludeError, KeyError, LoadError, Obstacle, ReadError,
 };
@@ -93,6 +95,7 @@ pub use text::{EncodingError, decode_text};
 pub use variables::Variables;
 
 pub use resources::{Content, FileObject, Network, is_predefined_network};
+pub use selection::Selection;
 pub use service::Service;
 pub use source::Source;
 pub use yaml::YamlError;

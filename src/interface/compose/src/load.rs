@@ -54,6 +54,10 @@ pub struct Stack {
     pub dir: PathBuf,
     /// The names of the selected Compose files and variable files, relative to `dir`.
     pub file_names: Vec<String>,
+    /// The files that the command has selected.
+    pub selection: Selection,
+    /// The files that an `env_file` or a secret names.
+    pub private_files: BTreeSet<PathBuf>,
     /// The inputs of this load as JSON: the texts of the files, and the variables that were used.
     /// It can contain passwords.
     pub source: String,
@@ -189,6 +193,18 @@ impl Loader {
             return None;
         }
         Some(own.iter().map(|file| selection.name_of(file)).collect())
+    }
+
+    /// Returns true if the command names its stack like a service of the files, and the project
+    /// itself has another name.
+    pub fn is_named_like_service(&self, stack: &Stack) -> bool {
+        let mut services = stack.services.iter();
+        let is_service = services.any(|service| service.short_name == self.stack)
+            || stack
+                .disabled_services
+                .contains(&format!("{0}_{0}", self.stack));
+
+        is_service && !self.find_name().is_ok_and(|name| name == self.stack)
     }
 
     fn find_name(&self) -> Result<String, ComposeError> {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const STREAM: &str = "-";
 
 /// The selected files of a stack.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Selection {
     /// The working directory of the command.
     pub current_dir: PathBuf,
@@ -27,11 +27,15 @@ pub struct Selection {
     pub env_files: Option<Vec<PathBuf>>,
     /// The name of the environment.
     pub env_name: Option<String>,
+    /// False in the record of an older client, which read each file that a key named. That record
+    /// must load as it did.
+    #[serde(default)]
+    pub separates_environments: bool,
 }
 
 impl Selection {
     /// Selects the files. `options` must have a Compose file.
-    pub fn new(
+    pub(crate) fn new(
         dialect: Dialect,
         options: &LoadOptions<'_>,
         env_name: Option<&str>,
@@ -47,6 +51,7 @@ impl Selection {
             compose_files: options.files.to_vec(),
             env_files,
             env_name: env_name.map(str::to_owned),
+            separates_environments: true,
         };
 
         if let Some(own) = selection.own_compose_file()
@@ -64,7 +69,7 @@ impl Selection {
         self.absolute(&self.compose_files[0].join(".."))
     }
 
-    fn absolute(&self, path: &Path) -> PathBuf {
+    pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
         clean(&self.current_dir.join(path))
     }
 
@@ -98,7 +103,7 @@ impl Selection {
     }
 
     /// Returns the files of variables to read.
-    pub fn variable_files(&self, files: &Files) -> Vec<PathBuf> {
+    pub(crate) fn variable_files(&self, files: &Files) -> Vec<PathBuf> {
         if let Some(named) = &self.env_files {
             return named.clone();
         }
@@ -154,6 +159,7 @@ impl Selection {
             compose_files: convert_all(&self.compose_files),
             env_files: self.env_files.as_ref().map(convert_all),
             env_name: self.env_name.clone(),
+            separates_environments: self.separates_environments,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `peer stack deploy`, and the steps that it shares with `peer deploy` and `peer stack diff`.
 
 use super::build::BuildArgs;
-use super::files::{FileArgs, check_environment, check_forgotten_environment};
+use super::files::{FileArgs, check_environment, check_forgotten_environment, check_not_a_service};
 use super::folder::{current_commit, identify, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::manifest_of;
@@ -118,6 +118,10 @@ impl ComposeArgs {
             values.warn(warning, console);
         }
         super::exposures::check_exposures(&stack, client).await?;
+
+        if self.project.is_some() && self.files.stack.is_some() {
+            check_not_a_service(loader, &stack, client).await?;
+        }
 
         // A build can take minutes, during which the folder and the services may change.
         let commit = current_commit(&stack.dir).unwrap_or_default();

@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::{CliError, combine_errors};
 use clap::Args;
 use peer_api_types::StackStatus;
-use peer_compose::{DefaultFiles, Dialect, LoadError, LoadOptions, Loader};
+use peer_compose::{DefaultFiles, Dialect, LoadError, LoadOptions, Loader, Stack};
 use std::path::PathBuf;
 
 /// The arguments that select the files and name the stack.
@@ -86,6 +86,26 @@ pub async fn check_environment(loader: &Loader, client: &Client) -> Result<(), C
     )))
 }
 
+/// Fails if `stack` is new, and the command has named it like one of its services. In Docker Compose,
+/// such an argument selects a service.
+pub async fn check_not_a_service(
+    loader: &Loader,
+    stack: &Stack,
+    client: &Client,
+) -> Result<(), CliError> {
+    let name = &stack.name;
+    if !loader.is_named_like_service(stack) || stack_status(name, client).await?.is_some() {
+        return Ok(());
+    }
+
+    let message =
+        format!("{name} is a service of this project, but the argument names a new stack");
+    Err(CliError::new(message).hint(format!(
+        "omit it: a deploy changes only the services that differ; to create the stack {name}, set \
+         name: {name} in the Compose file"
+    )))
+}
+
 /// Fails if the cluster has a project's `stack` only as `STACK-ENV`, from the files of `ENV`. Call it
 /// if the command names neither a stack nor an environment. `name_flag` precedes a stack's name.
 pub async fn check_forgotten_environment(
@@ -156,7 +176,7 @@ impl From<LoadError> for CliError {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use peer_compose::{Stack, Variables};
+    use peer_compose::Variables;
 
     /// Loads the stack `st` from the `text` of its file.
     pub fn load(text: &str) -> Result<Stack, CliError> {

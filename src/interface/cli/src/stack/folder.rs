@@ -1,6 +1,7 @@
 //! The parts of a project that only its folder can provide: built images, and local paths.
 //!
-//! - `project` has the local folder, which `git` and `files` examine.
+//! - `project` has the local folder, which `git` and `files` examine. `environments` finds the files
+//!   with each environment's values.
 //! - `paths` replaces the bind mounts of local paths, by the rules in `classify`. `content` sends
 //!   their files, and `masks` removes the volumes that only served a mount of sources.
 //! - `leaks` keeps private files out of the builds. `build_context`, `dockerfile` and `dockerignore`
@@ -11,6 +12,7 @@ mod classify;
 mod content;
 mod dockerfile;
 mod dockerignore;
+mod environments;
 mod files;
 mod git;
 mod identity;
@@ -56,13 +58,13 @@ pub async fn provide_local_parts(
     check_architectures(stack, &client.get::<Vec<Node>>("/nodes").await?)?;
     check_external_volumes(stack, client).await?;
     if !build.no_build {
-        leaks::check_builds(stack, &project, &paths.private)?;
+        leaks::check_builds(stack, &project, &paths.data)?;
     }
 
     let image_ids = provide_images(stack, &project, build, is_quiet, client, console).await?;
-    // A mask is a volume that only hid a part of a mounted source folder. It is needless once that
-    // mount is `left_out`.
-    let masks = masks::remove_masks(stack, &paths.left_out, &image_ids).await?;
+    // A mask is a volume that only hid a part of a mounted source folder. It is needless once the
+    // image provides those sources.
+    let masks = masks::remove_masks(stack, &paths.sources, &image_ids, &deployed).await?;
     content::provide_content(&mut paths.contents, stack, build.dry_run, client, console).await?;
 
     for line in paths.lines.iter().chain(&masks) {

@@ -258,7 +258,7 @@ fn secrets(
                 None => BuildSecret::Unset(variable),
             }
         } else if let Some(file) = definition.non_empty("file")? {
-            BuildSecret::File(context.path(&file))
+            BuildSecret::File(context.own_file(&definition, &file)?)
         } else {
             BuildSecret::NotLocal(name.clone())
         };

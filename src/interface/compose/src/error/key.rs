@@ -2,6 +2,7 @@
 
 use super::ReadError;
 use crate::env_file::EnvFileError;
+use crate::environment_files::ForeignFile;
 use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
 use peer_api_types::FileKind;
 use peer_api_types::ModeKind;
@@ -61,6 +62,17 @@ pub enum KeyError {
     /// The environment file that the key names is invalid.
     #[error(transparent)]
     EnvFile(#[from] Box<EnvFileError>),
+    /// The file that the key names belongs to another environment.
+    #[error(transparent)]
+    Foreign(#[from] ForeignFile),
+    /// The environment lacks the file that replaces the one that the key names.
+    #[error("this environment reads {own} in place of {written}, but that file does not exist")]
+    MissingOwnFile {
+        /// The path in the Compose file.
+        written: String,
+        /// The path of the environment's file.
+        own: String,
+    },
     /// An `env_file` has this unknown `format`.
     #[error("unknown format {0:?}: expected raw")]
     EnvFileFormat(String),
@@ -241,6 +253,10 @@ impl KeyError {
     /// Returns advice on how to fix this error, if there is any.
     pub(super) fn hint(&self) -> Option<String> {
         let hint = match self {
+            Self::Foreign(error) => error.hint(),
+            Self::MissingOwnFile { own, .. } => {
+                format!("create {own}; it may be empty, or a symbolic link to shared values")
+            }
             Self::MissingImage => {
                 "set the image key, or add a build key and run: peer deploy".to_owned()
             }

@@ -426,26 +426,31 @@ const SERVICE: &[Row] = &[
         "cpu_shares",
         "the tasks get the default share of a busy CPU",
     ),
-    left_out(
+    refused(
         "cpuset",
-        "the tasks can run on all CPUs; limit them with `cpus`",
+        "a task can use all CPUs of its node; limit it with `cpus`, and delete the key",
     ),
     left_out(
         "cpu_rt_period cpu_rt_runtime",
         "the tasks get no real-time CPU budget",
     ),
-    left_out(
-        "mem_swappiness memswap_limit",
-        "the tasks swap by their node's defaults",
+    left_out("memswap_limit", "the tasks swap by their node's defaults").when(Value("-1")),
+    refused(
+        "memswap_limit",
+        "a task swaps by its node's defaults; delete the key to accept that",
     ),
+    left_out("mem_swappiness", "the tasks swap by their node's defaults"),
     left_out(
         "oom_kill_disable",
         "the kernel can kill a task that runs out of memory",
     ),
-    left_out("blkio_config", "the tasks' disk throughput is not limited"),
-    left_out(
+    refused(
+        "blkio_config",
+        "a task's disk throughput is not limited; delete the key to accept that",
+    ),
+    refused(
         "storage_opt",
-        "the size of a container's own files is not limited",
+        "the size of a container's own files is not limited; delete the key to accept that",
     ),
     left_out(
         "device_cgroup_rules",

@@ -102,11 +102,14 @@ fn content(
         Some(_) => Vec::new(),
         None => read_data(field, kind, context)?,
     };
+    let file = field.non_empty("file")?;
 
     Ok(Content {
         labels,
         data,
-        file: field.non_empty("file")?.map(|file| context.path(&file)),
+        file: file
+            .map(|file| context.own_file(field, &file))
+            .transpose()?,
         driver,
         template_driver: field.non_empty("template_driver")?,
     })
@@ -119,7 +122,7 @@ fn read_data(
     context: &Context<'_>,
 ) -> Result<Vec<u8>, ComposeError> {
     if let Some(file) = field.get("file") {
-        let path = context.path(&file.text()?);
+        let path = context.own_file(&file, &file.text()?)?;
         let max_bytes = match kind {
             FileKind::Secret => MAX_SECRET_BYTES,
             FileKind::Config => MAX_CONFIG_BYTES,

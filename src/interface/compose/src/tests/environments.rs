@@ -1,7 +1,7 @@
 //! Tests of environments, of the cluster's variables, and of the record of a load.
 
 use super::TestFiles;
-use crate::{Dialect, LoadOptions, Loader, Source, Stack, Variables};
+use crate::{BuildSecret, Dialect, LoadOptions, Loader, Source, Stack, Variables};
 use std::collections::BTreeSet;
 
 const BASE: (&str, &str) = (
@@ -55,6 +55,96 @@ fn environment_reads_its_own_files_and_not_dotenv() {
         ["compose.yaml", "compose.staging.yaml", ".env.staging"]
     );
     assert_eq!(loader.missing_environment_files(), None);
+}
+
+#[test]
+fn each_key_reads_the_file_of_the_environment_in_place_of_dotenv() {
+    let compose = "
+        include: [{path: db.yaml, env_file: .env}]
+        services:
+          web:
+            extends: {file: base.yaml, service: base}
+            build: {context: ., secrets: [key]}
+            label_file: .env
+            secrets: [key]
+            configs: [key]
+        secrets: {key: {file: .env}}
+        configs: {key: {file: ./.env}}";
+    let files = TestFiles::new(&[
+        ("compose.yaml", compose),
+        (
+            "db.yaml",
+            "services: {db: {image: a, environment: [B=$DB]}}",
+        ),
+        ("base.yaml", "services: {base: {env_file: .env}}"),
+        (".env", "DB=production"),
+        (".env.staging", "DB=staging"),
+    ]);
+
+    let stack = open(&files, Some("staging"), &[]).load(&Variables::new());
+
+    let stack = stack.unwrap();
+    let all = format!("{stack:?}");
+    assert!(all.contains("DB=staging") && !all.contains("production"));
+    for object in stack.secrets.iter().chain(&stack.configs) {
+        assert_eq!(object.content.as_ref().unwrap().data, b"DB=staging");
+    }
+    let secret = &stack.builds.values().next().unwrap().secrets["key"];
+    assert!(matches!(secret, BuildSecret::File(path) if path.ends_with(".env.staging")));
+}
+
+#[test]
+fn environment_never_falls_back_to_the_file_of_another() {
+    for (entry, expected) in [
+        (".env", "reads .env.staging in place of .env, but"),
+        (".env.production", "another environment than staging"),
+    ] {
+        let compose = format!("services: {{web: {{image: a, env_file: {entry}}}}}");
+        let files = TestFiles::new(&[("compose.yaml", &compose), (entry, "DB=production")]);
+
+        let result = open(&files, Some("staging"), &[]).load(&Variables::new());
+
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn dotenv_is_refused_if_the_command_replaces_it() {
+    let compose = (
+        "compose.yaml",
+        "services: {web: {image: a, env_file: .env}}",
+    );
+    let files = TestFiles::new(&[compose, (".env", "A=1"), ("qa.env", "A=2")]);
+
+    for (names, is_refused) in [(&["qa.env"][..], true), (&[".env", "qa.env"], false)] {
+        let result = crate::load_project(&LoadOptions {
+            files: &[files.0.path().join("compose.yaml")],
+            stack: "qa",
+            profiles: &[],
+            environment: Variables::new(),
+            env_files: &Vec::from_iter(names.iter().map(|name| files.0.path().join(name))),
+        });
+
+        assert_eq!(result.is_err(), is_refused, "{names:?}");
+    }
+}
+
+#[test]
+fn source_of_an_older_client_loads_as_it_did() {
+    let source = serde_json::json!({
+        "dialect": "Project", "stack": "shop-qa", "profiles": [], "process": {}, "cluster": {},
+        "selection": {"current_dir": "/p", "compose_files": ["c.yml"], "env_name": "qa"},
+        "texts": {
+            "c.yml": "services: {web: {image: a, env_file: .env, cpuset: '0'}}",
+            "/p/.env": "A=1",
+            "/p/.env.qa": null,
+        },
+    });
+
+    let stack = Source::parse(&source.to_string()).unwrap().load().unwrap();
+
+    assert_eq!(environment(&stack), ["A=1"]);
 }
 
 #[test]

@@ -171,7 +171,10 @@ fn service_without_restart_may_complete_unless_it_is_a_server() {
 #[test]
 fn key_with_a_consequence_names_it() {
     for (keys, expected) in [
-        ("cpuset: '0'", "a.cpuset: left out, so the tasks can run on"),
+        (
+            "memswap_limit: -1",
+            "a.memswap_limit: left out, so the tasks",
+        ),
         ("external_links: ['db_1:db']", "the alias does not resolve"),
         ("pull_policy: never", "the nodes pull the image"),
         ("command: a && b", "ends at the first unquoted &"),
@@ -227,6 +230,18 @@ fn fixed_address_is_reserved_for_the_service_or_reported() {
 fn project_that_would_not_work_is_refused() {
     for (a, b, expected) in [
         ("pre_stop: [{command: x}]", "", "a.pre_stop: not supported"),
+        ("cpuset: '0'", "", "a.cpuset: not supported"),
+        ("memswap_limit: 1g", "", "a.memswap_limit: not supported"),
+        (
+            "storage_opt: {size: 1G}",
+            "",
+            "a.storage_opt: not supported",
+        ),
+        (
+            "blkio_config: {weight: 10}",
+            "",
+            "blkio_config: not supported",
+        ),
         ("runtime: runsc", "", "a.runtime: not supported"),
         ("platform: wasi/wasm", "", "only images for linux"),
         ("network_mode: 'service:b'", "", "share the network of b"),

@@ -3,6 +3,8 @@
 //!
 //! Docker before version 28 cannot mount an image. Each mount therefore gets a volume of its own,
 //! which the engine fills when it creates a *helper container* of the image. The helper never runs.
+//! A mount that [protects the image's files](spec::Mount::protects_image_files) is filled in the
+//! same way, from the task's own image.
 //!
 //! Invariant: a volume is filled just before its container is created, and is removed with that
 //! container. No container can therefore find a volume that is only partly filled.
@@ -18,7 +20,7 @@ use bollard::models::{
 };
 use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, ListVolumesOptionsBuilder,
-    RemoveContainerOptions, RemoveVolumeOptions,
+    RemoveContainerOptionsBuilder, RemoveVolumeOptions,
 };
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
@@ -62,6 +64,19 @@ fn volume_name(container: &str, target: &str) -> String {
     hex::encode(digest(&SHA256, format!("{container}:{target}").as_bytes()))
 }
 
+/// The files with which a helper container fills a volume.
+struct Origin {
+    /// The image's name on the engine.
+    image: Option<String>,
+    /// The directory in the image, at which the helper mounts the volume.
+    dir: String,
+}
+
+/// Returns true if the agent fills a volume for `mount`.
+fn needs_volume(mount: &spec::Mount) -> bool {
+    mount.content().is_some() || mount.protects_image_files()
+}
+
 fn helper_name(volume: &str) -> String {
     format!("peer-content.{volume}")
 }
@@ -76,7 +91,7 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         let original = plan.spec.clone();
         let mounts = &original.container.mounts;
-        if mounts.iter().all(|mount| mount.content().is_none()) {
+        if !mounts.iter().any(needs_volume) {
             return Ok(());
         }
 
@@ -88,13 +103,21 @@ impl DockerEngine {
         let mount_points = self.mount_points(plan).await?;
 
         for (index, mount) in mounts.iter().enumerate() {
-            let Some(content) = mount.content() else {
+            if !needs_volume(mount) {
                 continue;
+            }
+
+            let origin = match mount.content() {
+                Some(content) => self.pull_content(content.image).await?,
+                None => Origin {
+                    image: Some(self.name_on_engine(&original.container.image).await?),
+                    dir: mount.target.clone(),
+                },
             };
 
             // The name is deterministic, so `release_content` finds the volume's helper again.
             let volume = volume_name(&plan.name, &mount.target);
-            self.fill_volume(owner, &plan.name, &volume, content.image)
+            self.fill_volume(owner, &plan.name, &volume, &origin)
                 .await?;
 
             let mut local = spec::Mount {
@@ -102,7 +125,7 @@ impl DockerEngine {
                 options: BTreeMap::new(),
                 ..mount.clone()
             };
-            if content.is_file {
+            if mount.content().is_some_and(|content| content.is_file) {
                 let file = self.volume_directory(&volume).await?.join(FILE_NAME);
                 self.check_regular_file(&volume).await?;
                 // A single file is bind-mounted from the volume. It has the helper's private
@@ -111,7 +134,7 @@ impl DockerEngine {
                 local.kind = MountKind::Bind;
                 local.source = Some(file.display().to_string());
             } else {
-                self.add_mount_points(&volume, &mount.target, &mount_points)
+                self.add_mount_points(&volume, &origin.dir, &mount.target, &mount_points)
                     .await?;
 
                 // The engine would fill an empty folder from the container's image.
@@ -143,14 +166,8 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// Gets `image`, and creates the helper container that copies its files into `volume`.
-    async fn fill_volume(
-        &self,
-        owner: ContainerOwner,
-        container: &str,
-        volume: &str,
-        image: &str,
-    ) -> Result<(), OpError> {
+    /// Gets the `image` of a content.
+    async fn pull_content(&self, image: &str) -> Result<Origin, OpError> {
         let pulled = self.pull(image, None).await;
         self.record_download_result(&pulled);
         pulled.map_err(|error| match error {
@@ -160,6 +177,36 @@ impl DockerEngine {
             other => other,
         })?;
 
+        Ok(Origin {
+            image: tag_of_copy(image),
+            dir: format!("/{CONTENT_DIR}"),
+        })
+    }
+
+    /// Returns the name under which the engine has a spec's image. An image that came from another
+    /// node has only its local tag.
+    async fn name_on_engine(&self, spec_image: &str) -> Result<String, OpError> {
+        let image = self.resolve_image(spec_image).await;
+
+        for name in std::iter::once(image.clone()).chain(tag_of_copy(&image)) {
+            if self.has_image(&name).await? {
+                return Ok(name);
+            }
+        }
+
+        // The image was removed after its pull. The next task pulls it again.
+        self.inner.pulls.invalidate(&image);
+        Err(refused(format!("No such image: {image}")))
+    }
+
+    /// Creates the helper container that copies the files of `origin` into `volume`.
+    async fn fill_volume(
+        &self,
+        owner: ContainerOwner,
+        container: &str,
+        volume: &str,
+        origin: &Origin,
+    ) -> Result<(), OpError> {
         let labels = HashMap::from([
             (LABEL_NODE.to_owned(), owner.node.to_string()),
             (LABEL_CONTAINER.to_owned(), container.to_owned()),
@@ -167,7 +214,7 @@ impl DockerEngine {
         let mount = Mount {
             typ: Some(MountType::VOLUME),
             source: Some(volume.to_owned()),
-            target: Some(format!("/{CONTENT_DIR}")),
+            target: Some(origin.dir.clone()),
             volume_options: Some(MountVolumeOptions {
                 labels: Some(labels),
                 ..Default::default()
@@ -175,7 +222,7 @@ impl DockerEngine {
             ..Default::default()
         };
         let body = ContainerCreateBody {
-            image: tag_of_copy(image),
+            image: origin.image.clone(),
             cmd: Some(vec!["/never-started".to_owned()]),
             host_config: Some(HostConfig {
                 mounts: Some(vec![mount]),
@@ -197,7 +244,7 @@ impl DockerEngine {
     /// volumes until the container exists. Also removes the volumes if the container is missing.
     pub(super) async fn release_content(&self, owner: ContainerOwner, plan: &ContainerPlan) {
         let mut mounts = Vec::from_iter(&plan.spec.container.mounts);
-        mounts.retain(|mount| mount.content().is_some());
+        mounts.retain(|mount| needs_volume(mount));
         if mounts.is_empty() {
             return;
         }
@@ -294,9 +341,12 @@ impl DockerEngine {
     }
 
     async fn remove_content_helper(&self, volume: &str) -> Result<(), OpError> {
+        // This removes the volumes that the image declares. The filled one has a name, and stays.
+        let options = RemoveContainerOptionsBuilder::default().v(true).build();
+
         let client = self.client(CALL_TIMEOUT)?;
         let removed = client
-            .remove_container(&helper_name(volume), None::<RemoveContainerOptions>)
+            .remove_container(&helper_name(volume), Some(options))
             .await;
         ignore_already_done(removed)
     }

@@ -202,15 +202,19 @@ pub(crate) fn new_header(kind: EntryType, mode: u32, modified: u64) -> Header {
     header
 }
 
-/// Returns true if the start of a tar archive has a file for which `is_skipped` returns false.
-pub fn has_files(archive: &[u8], is_skipped: fn(&Path) -> bool) -> bool {
+/// Returns true if the start of a tar archive has a file for which `is_skipped` returns false. It
+/// receives the path and the size.
+pub fn has_files(archive: &[u8], is_skipped: fn(&Path, u64) -> bool) -> bool {
     let mut archive = tar::Archive::new(archive);
     let Ok(entries) = archive.entries() else {
         return false;
     };
 
     entries.map_while(Result::ok).any(|entry| {
-        !entry.header().entry_type().is_dir() && entry.path().is_ok_and(|path| !is_skipped(&path))
+        !entry.header().entry_type().is_dir()
+            && entry
+                .path()
+                .is_ok_and(|path| !is_skipped(&path, entry.size()))
     })
 }
 

@@ -1,4 +1,4 @@
-//! The files that a build receives, and the refusal of a build that would publish private ones.
+//! The files that a build receives.
 //!
 //! A *private* file has secrets or local data, and no image may get it. `leaks` decides which files
 //! are private. A context *includes* a file unless its `.dockerignore` excludes it.
@@ -6,7 +6,6 @@
 use super::dockerfile::Dockerfile;
 use super::dockerignore::{DockerIgnore, literal_pattern};
 use super::files::{find_file, resolve};
-use crate::error::CliError;
 use peer_compose::{AdditionalContext, Build, DockerfileSource};
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -34,7 +33,7 @@ pub struct BuildContext {
     role: Role,
     ignore: DockerIgnore,
     /// The file that `ignore` comes from. It may not exist.
-    ignore_file: PathBuf,
+    pub ignore_file: PathBuf,
 }
 
 impl BuildContext {
@@ -174,24 +173,28 @@ impl BuildContext {
         Some(format!("{own_rules}\n{}\n", patterns.join("\n")))
     }
 
-    /// Returns the error for private `paths` that the build of `image` would get.
-    pub fn leak_error(&self, image: &str, paths: &[PathBuf]) -> CliError {
-        let mut lines = Vec::new();
-        for path in paths {
-            let relative = path.strip_prefix(&self.dir).unwrap_or(path);
-            lines.push(relative.to_string_lossy().escape_debug().to_string());
+    /// Returns true if the build receives nothing at or below `path`.
+    pub fn excludes_all(&self, path: &Path) -> bool {
+        let relative = path.strip_prefix(&self.dir).ok();
+        relative.is_none_or(|relative| self.ignore.excludes_all(relative))
+    }
+
+    /// Returns true if the Dockerfile copies a file of `path` as a part of it or of an outer folder,
+    /// and the `.dockerignore` does not include `path` by its name.
+    pub fn copies_undeclared(&self, path: &Path) -> bool {
+        if self.destinations(path).is_empty() || self.excludes_all(path) {
+            return false;
         }
 
-        let message = format!(
-            "not building {image}, because its image could get the secrets or local data in {}",
-            lines.join(", ")
-        );
-        let file = self.ignore_file.display();
-        let hint = match lines.as_slice() {
-            [line] => format!("add the line {line} to the end of {file}"),
-            _ => format!("add each of these paths as a line to the end of {file}"),
-        };
-        CliError::new(message).hint(hint)
+        let relative = path.strip_prefix(&self.dir).unwrap_or(path);
+        !self.ignore.includes_by_name(relative)
+            && find_file(path, &|file| self.includes(file)).is_some()
+    }
+
+    /// Returns true if the Dockerfile copies the folder `dir` by its name.
+    pub fn copies_by_name(&self, dir: &Path) -> bool {
+        let relative = dir.strip_prefix(&self.dir);
+        relative.is_ok_and(|relative| self.dockerfile.copies_by_name(self.name(), relative))
     }
 }
 
@@ -211,7 +214,7 @@ fn dockerfile_path(build: &Build) -> Option<PathBuf> {
 }
 
 /// Reads a file, or returns an empty text. The build itself reports a file that it cannot read.
-fn read_text(path: &Path) -> String {
+pub fn read_text(path: &Path) -> String {
     let mut bytes = Vec::new();
     if let Ok(file) = std::fs::File::open(path) {
         let _ = file.take(MAX_TEXT_BYTES).read_to_end(&mut bytes);

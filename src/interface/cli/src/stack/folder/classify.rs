@@ -1,17 +1,17 @@
 //! The rules that decide what a mounted path of the project is.
 //!
-//! [`Facts::classify`] derives the path's [`Kind`] from what it holds on this machine ([`Local`])
-//! and from what it is in the cluster ([`Deployed`]). A *placeholder* is a file such as `.gitkeep`.
+//! [`Facts::classify`] derives the path's [`Kind`] from `:ro`, from what Git tracks and ignores
+//! ([`Local`]), and from what the path is in the cluster ([`Deployed`]). No name decides.
 //!
-//! Invariant: a path that the deployed stack keeps in a volume or on a node changes its kind only
-//! if the user has added `:ro` to it. Any other change would hide the data.
+//! - A file, a folder with `:ro`, and a folder that Git tracks are content. A write there fails.
+//! - A folder without files is data. A write there is kept.
+//! - Any other folder has files that may be either. The Compose file must say which.
+//!
+//! Invariant: a path that the deployed stack keeps in a volume stays that volume, and content never
+//! becomes an empty one, whichever files a checkout has.
 
-use super::files::{
-    find_file, is_named_like_data, is_named_like_database, is_named_like_file, is_placeholder,
-    is_readme,
-};
+use super::files::{find_file, is_placeholder};
 use super::git::{Git, Selection};
-use crate::error::CliError;
 use std::path::Path;
 
 /// What a path holds on this machine.
@@ -21,12 +21,12 @@ pub enum Local {
     File,
     /// A socket, a pipe or a device.
     Special,
-    /// A folder with nothing but placeholders.
+    /// A folder with nothing but [placeholders](super::files).
     Empty,
     /// A folder with files that Git tracks.
     Tracked,
-    /// Like [`Self::Tracked`], but with a database that Git ignores.
-    TrackedWithDatabase,
+    /// A folder in which Git tracks some files, and ignores any other one.
+    PartlyTracked,
     /// A folder whose files Git ignores.
     Ignored,
     /// A folder with files that Git neither tracks nor ignores, or in no repository.
@@ -45,25 +45,24 @@ impl Local {
         if path.exists() && find_file(path, &|_| true).is_none() {
             return Self::Empty;
         }
-
-        // `None` means that Git cannot list the files, as outside of a repository.
-        let has_any = |selection, is_wanted: &dyn Fn(&Path) -> bool| {
-            let files = git?.files(path, selection)?;
-            Some(files.iter().any(|file| is_wanted(file)))
+        let Some(git) = git else {
+            return Self::Unknown;
         };
 
-        // A placeholder does not count, nor does the README of a folder such as `data`.
-        let is_content =
-            |file: &Path| !(is_placeholder(file) || (is_named_like_data(path) && is_readme(file)));
+        // `None` means that Git cannot list the files, as outside of its repository.
+        let has_any = |selection| {
+            let files = git.files(path, selection)?;
+            Some(files.iter().any(|file| !is_placeholder(file)))
+        };
 
-        if has_any(Selection::Tracked, &is_content) == Some(true) {
-            return match has_any(Selection::Ignored, &is_named_like_database) {
-                Some(true) => Self::TrackedWithDatabase,
-                _ => Self::Tracked,
+        if has_any(Selection::Tracked) == Some(true) {
+            return match git.ignores_new_files(path) {
+                true => Self::PartlyTracked,
+                false => Self::Tracked,
             };
         }
         // `Untracked` excludes the files that Git ignores. If there is none, all files are ignored.
-        match has_any(Selection::Untracked, &is_content) {
+        match has_any(Selection::Untracked) {
             Some(false) => Self::Ignored,
             Some(true) | None => Self::Unknown,
         }
@@ -96,6 +95,23 @@ pub enum Kind {
     HostPath(String),
 }
 
+/// The reason why no [`Kind`] is safe for a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Doubt {
+    /// It is a socket, a pipe or a device.
+    Special,
+    /// It must be content, but this checkout lacks its files.
+    NoFiles,
+    /// Git ignores its files. They may be the output of a build, or local data.
+    Ignored,
+    /// Git tracks some of its files, and ignores others.
+    Mixed,
+    /// Git neither tracks nor ignores its files.
+    Unknown,
+    /// It is deployed as a volume, which its files would hide.
+    HidesData,
+}
+
 /// The inputs of the decision for one path.
 pub struct Facts<'a> {
     pub path: &'a Path,
@@ -105,15 +121,13 @@ pub struct Facts<'a> {
     pub is_writable: bool,
     /// True if the files give the path as an absolute one, as with `${PWD}`.
     pub is_absolute: bool,
-    /// The name that the path's volume would have in the top-level `volumes`.
-    pub volume: &'a str,
-    /// The path in the container of one of the mounts.
-    pub target: &'a str,
+    /// True if a task would look for files in a tracked folder that Git ignores.
+    pub has_ignored_part: bool,
 }
 
 impl Facts<'_> {
     /// Returns what the path becomes. Fails if no choice is safe.
-    pub fn classify(&self) -> Result<Kind, CliError> {
+    pub fn classify(&self) -> Result<Kind, Doubt> {
         match &self.deployed {
             Deployed::HostPath(source) => Ok(self.classify_host_path(source)),
             Deployed::Volume | Deployed::VolumeMadeReadOnly => self.classify_volume(),
@@ -123,77 +137,48 @@ impl Facts<'_> {
 
     /// Classifies a path that is deployed as a bind mount of `source`.
     fn classify_host_path(&self, source: &str) -> Kind {
+        // The tasks may have written to such a folder.
+        let may_have_data = self.is_writable && self.local != Local::File;
+
         // The deployed path is absolute. If the Compose file now has a relative path to content,
         // the user has edited it to get the local files.
-        if !self.is_absolute && self.classify_new().is_ok_and(|kind| kind == Kind::Content) {
+        if !self.is_absolute && !may_have_data && self.classify_new() == Ok(Kind::Content) {
             return Kind::Content;
         }
-
         Kind::HostPath(source.to_owned())
     }
 
     /// Classifies a path that is deployed as a volume.
-    fn classify_volume(&self) -> Result<Kind, CliError> {
-        let has_files = !matches!(self.local, Local::Missing | Local::Empty | Local::Special);
-        if has_files && !self.is_writable && self.deployed == Deployed::VolumeMadeReadOnly {
-            return Ok(Kind::Content);
-        }
-
+    fn classify_volume(&self) -> Result<Kind, Doubt> {
         match self.local {
-            Local::File | Local::Tracked | Local::TrackedWithDatabase if self.is_writable => {
-                Err(self.undecided(
-                    "it was deployed as data, but now has files to send, which would hide that data",
-                ))
-            }
+            Local::Missing | Local::Empty | Local::Special => Ok(Kind::Data),
+            _ if self.deployed == Deployed::VolumeMadeReadOnly => Err(Doubt::HidesData),
+            Local::File | Local::Tracked if self.is_writable => Err(Doubt::HidesData),
             _ => Ok(Kind::Data),
         }
     }
 
     /// Classifies a path that has no data in the cluster.
-    fn classify_new(&self) -> Result<Kind, CliError> {
+    fn classify_new(&self) -> Result<Kind, Doubt> {
+        let was_content = self.deployed == Deployed::Content;
+
         match self.local {
             Local::Special if self.is_absolute => {
                 Ok(Kind::HostPath(self.path.display().to_string()))
             }
-            Local::Special => Err(CliError::new("a socket, a pipe or a device cannot be sent")
-                .hint("mount it by its absolute path on the nodes")),
+            Local::Special => Err(Doubt::Special),
 
-            Local::Missing if self.needs_to_exist() => Err(CliError::new(
-                "it does not exist, so the service would start without its files",
-            )
-            .hint("create the file or the folder, or remove the mount")),
-
-            Local::File if self.is_writable && is_named_like_database(self.path) => Err(
-                CliError::new("a single file is read-only, so a database cannot be one").hint(
-                    "move it into a folder that Git ignores and mount that, or add :ro to send it",
-                ),
-            ),
-            Local::File | Local::Tracked => Ok(Kind::Content),
+            Local::Missing if !self.is_writable => Err(Doubt::NoFiles),
+            Local::Missing if peer_compose::is_dotenv(self.path) => Err(Doubt::NoFiles),
+            Local::File => Ok(Kind::Content),
             _ if !self.is_writable => Ok(Kind::Content),
 
-            Local::Missing | Local::Empty | Local::Ignored => Ok(Kind::Data),
-            Local::TrackedWithDatabase => {
-                Err(self.undecided("it has both files that Git tracks and a database"))
-            }
-            Local::Unknown => Err(self.undecided(
-                "cannot tell whether it holds files to send or data, because Git neither tracks \
-                 nor ignores its files",
-            )),
+            Local::Missing | Local::Empty if was_content => Err(Doubt::NoFiles),
+            Local::Missing | Local::Empty => Ok(Kind::Data),
+            Local::Tracked if !self.has_ignored_part => Ok(Kind::Content),
+            Local::Tracked | Local::PartlyTracked => Err(Doubt::Mixed),
+            Local::Ignored => Err(Doubt::Ignored),
+            Local::Unknown => Err(Doubt::Unknown),
         }
-    }
-
-    /// Returns true if an empty volume cannot be what a missing path stands for.
-    fn needs_to_exist(&self) -> bool {
-        !self.is_writable || self.deployed == Deployed::Content || is_named_like_file(self.path)
-    }
-
-    /// Returns an error that names the fix for content and the fix for data.
-    fn undecided(&self, reason: &str) -> CliError {
-        let Self { volume, target, .. } = self;
-
-        CliError::new(reason).hint(format!(
-            "to send its files, add :ro to the mount; to keep data there, mount {volume}:{target} \
-             instead, and add {volume} to the top-level volumes"
-        ))
     }
 }

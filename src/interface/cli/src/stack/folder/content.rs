@@ -22,6 +22,8 @@ pub struct Content {
     pub files: ContentFiles,
     /// The versions that the deployed services mount.
     pub deployed: BTreeSet<Version>,
+    /// True for a folder without files whose files Git would ignore. Another checkout may have them.
+    pub is_unbuilt: bool,
 }
 
 /// One state of the files of a path.
@@ -78,6 +80,15 @@ impl Content {
             // A new version must be later than all deployed ones, even if this machine's clock is
             // behind.
             modified = modified.max(deployed.modified.saturating_add(1));
+        }
+
+        if let ContentFiles::Folder { root, .. } = &self.files
+            && self.is_unbuilt
+            && !self.deployed.is_empty()
+        {
+            let root = root.display();
+            let message = format!("{root} is empty, so the service would lose its deployed files");
+            return Err(CliError::new(message).hint("build its files, or remove the mount"));
         }
 
         self.pack_at(modified, arch)

@@ -167,6 +167,21 @@ impl Dockerfile {
         places
     }
 
+    /// Returns true if a source of `COPY` or `ADD` spells out `dir`, which is relative as for
+    /// [`Self::destinations`], and copies all of it.
+    pub fn copies_by_name(&self, context: Option<&str>, dir: &Path) -> bool {
+        let mut sources = self.copies.iter().map(|copy| &copy.source);
+        sources.any(|source| {
+            let pattern = source.pattern.as_ref();
+            source.rest_of(context, dir).is_some() && pattern.is_some_and(|it| it.names(dir))
+        })
+    }
+
+    /// Returns false if no instruction reads the main context.
+    pub fn may_read_context(&self) -> bool {
+        self.stages.is_empty() || self.sources().any(|source| source.from.is_none())
+    }
+
     /// Returns true if an instruction copies or mounts `path`, which is relative as for
     /// [`Self::destinations`]. A Dockerfile without a stage is missing or in another language, and
     /// could read anything.

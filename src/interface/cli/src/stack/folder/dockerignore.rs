@@ -80,6 +80,29 @@ impl Pattern {
         }
         matched[chars.len()]
     }
+
+    /// Returns false if the pattern matches no path below the relative `dir`.
+    fn may_match_below(&self, dir: &Path) -> bool {
+        let chars = Vec::from_iter(dir.to_string_lossy().chars().chain(['/']));
+
+        let mut matched = vec![false; chars.len() + 1];
+        matched[0] = true;
+        for token in &self.0 {
+            matched = token.advance(&matched, &chars);
+            if matched[chars.len()] {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns true if the pattern spells out the relative `path`, or continues below it.
+    pub fn names(&self, path: &Path) -> bool {
+        let spelled = Vec::from_iter(path.to_string_lossy().chars().map(Token::Literal));
+
+        let rest = self.0.strip_prefix(spelled.as_slice());
+        matches!(rest, Some([] | [Token::Literal('/'), ..]))
+    }
 }
 
 impl Token {
@@ -194,13 +217,34 @@ impl DockerIgnore {
     /// Returns true if a build does not get the file at the relative `path`. The last rule that
     /// matches the file or one of its directories decides.
     pub fn excludes(&self, path: &Path) -> bool {
+        self.excluding_rule(path).is_some()
+    }
+
+    /// Returns true if a build gets nothing at or below the relative `path`.
+    pub fn excludes_all(&self, path: &Path) -> bool {
+        let Some(index) = self.excluding_rule(path) else {
+            return false;
+        };
+
+        let mut later = self.0[index..].iter();
+        !later.any(|rule| rule.is_exception && rule.pattern.may_match_below(path))
+    }
+
+    /// Returns true if a line with `!` spells out the relative `path`, or a part of it.
+    pub fn includes_by_name(&self, path: &Path) -> bool {
+        let mut rules = self.0.iter();
+        rules.any(|rule| rule.is_exception && rule.pattern.names(path))
+    }
+
+    /// Returns the index of the rule that decides about `path`, unless that is an exception.
+    fn excluding_rule(&self, path: &Path) -> Option<usize> {
         let mut parts = Vec::from_iter(path.ancestors());
         parts.retain(|part| *part != Path::new(""));
 
         let mut rules = self.0.iter();
         rules
-            .rfind(|rule| parts.iter().any(|part| rule.pattern.matches(part)))
-            .is_some_and(|rule| !rule.is_exception)
+            .rposition(|rule| parts.iter().any(|part| rule.pattern.matches(part)))
+            .filter(|index| !self.0[*index].is_exception)
     }
 }
 

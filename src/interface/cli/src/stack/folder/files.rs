@@ -1,18 +1,13 @@
-//! Searches and lists of local files. `names` guesses what a file is from its name.
+//! Searches and lists of local files.
 //!
-//! A *placeholder* is a file such as `.gitkeep`, which does not count as content of its folder.
-
-mod names;
-
-pub use names::{
-    has_source_code, is_named_like_data, is_named_like_database, is_named_like_file,
-    is_named_like_key, is_placeholder, is_readme,
-};
+//! A *placeholder* is a file that only makes Git keep its folder: a blank one such as `.gitkeep`,
+//! or Git's own `.gitignore`. It does not count as content of that folder.
 
 use crate::error::CliError;
 use peer_engine::images::ContentFiles;
 use peer_model::units::format_size;
 use std::collections::BTreeSet;
+use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -30,6 +25,47 @@ pub fn resolve(path: &Path) -> PathBuf {
         (Err(_), Some(parent), Some(name)) => resolve(parent).join(name),
         (Err(_), ..) => path.to_owned(),
     }
+}
+
+/// Returns true if a file with `size` bytes, whose text is not at hand, is a placeholder.
+pub fn is_placeholder_of_size(path: &Path, size: u64) -> bool {
+    size == 0 || path.ends_with(".gitignore")
+}
+
+/// Returns true if the local file `path` is a placeholder.
+pub fn is_placeholder(path: &Path) -> bool {
+    let Some(metadata) = fs::symlink_metadata(path).ok().filter(Metadata::is_file) else {
+        return false;
+    };
+
+    // Many editors end even an empty file with a line break.
+    let is_line_break = |text: Vec<u8>| text.trim_ascii().is_empty();
+    is_placeholder_of_size(path, metadata.len())
+        || (metadata.len() <= 2 && fs::read(path).is_ok_and(is_line_break))
+}
+
+/// Returns the files below `root` that `is_wanted` accepts. It enters neither `.git` nor a directory
+/// that `is_skipped` accepts.
+pub fn find_all(
+    root: &Path,
+    is_skipped: &dyn Fn(&Path) -> bool,
+    is_wanted: &dyn Fn(&Path) -> bool,
+) -> BTreeSet<PathBuf> {
+    let mut found = BTreeSet::new();
+    let mut pending = vec![root.to_owned()];
+
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let path = entry.path();
+
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                found.extend(Some(path).filter(|file| is_wanted(file)));
+            } else if entry.file_name() != ".git" && !is_skipped(&path) {
+                pending.push(path);
+            }
+        }
+    }
+    found
 }
 
 /// Returns the first file at or below `path` that `is_wanted` accepts and that is no placeholder. A

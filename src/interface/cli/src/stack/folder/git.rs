@@ -1,5 +1,7 @@
 //! Queries to Git about the files of a project.
 
+use super::files::find_file;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -56,6 +58,40 @@ impl Git {
         }
 
         Some(parse_paths(path, &run(path, &args, None)?))
+    }
+
+    /// Returns the outermost paths below `dir` that Git ignores, and that have more than placeholders.
+    pub fn ignored_paths(&self, dir: &Path) -> Vec<PathBuf> {
+        let listed = self.files(dir, Selection::Ignored).unwrap_or_default();
+
+        // `components` drops the slash at the end of a directory.
+        let mut paths: Vec<PathBuf> = Vec::new();
+        for path in BTreeSet::from_iter(listed) {
+            let is_inner = paths.last().is_some_and(|outer| path.starts_with(outer));
+            if !is_inner && find_file(&path, &|_| true).is_some() {
+                paths.push(path.components().collect());
+            }
+        }
+        paths
+    }
+
+    /// Returns true if Git ignores a new file in `dir`, whatever its name. Unlike the files that are
+    /// there, this is the same in each checkout.
+    pub fn ignores_new_files(&self, dir: &Path) -> bool {
+        let Ok(relative) = dir.strip_prefix(&self.root) else {
+            return false;
+        };
+
+        // This command refuses literal paths. With `./`, a leading colon has no special meaning.
+        let probe = Path::new(".").join(relative).join("any-new-file");
+        let args = ["--no-literal-pathspecs", "check-ignore", "--no-index", "-q"];
+        run(&self.root, &args, Some(probe.as_os_str())).is_some()
+    }
+
+    /// Returns true if Git tracks `file`.
+    pub fn tracks(&self, file: &Path) -> bool {
+        let tracked = self.files(file, Selection::Tracked);
+        tracked.is_some_and(|files| !files.is_empty())
     }
 }
 

@@ -1,129 +1,180 @@
-//! The check that no build puts secrets or local data into an image.
+//! The check that no image gets secrets or local data.
 //!
-//! A build's *context* is the folder that the builder receives. *Local data* is what a service
-//! writes at run time, such as a database, as opposed to its sources.
+//! An image never gets a *private* path: a file whose values the deploy reads, or the local files of
+//! a data folder. It gets an *undeclared* one only if the project's files name it for the image.
+//! Those are the paths that Git ignores, and the [foreign](super::environments) files.
+//!
+//! A build's *context* is the folder that the builder receives.
 
 use super::build_context::BuildContext;
-use super::classify::{Kind, Local};
-use super::files::{find_file, is_named_like_database, is_named_like_key, resolve};
+use super::dockerignore::literal_pattern;
+use super::files::{find_all, find_file, resolve};
 use super::git::{Git, Selection};
+use super::paths::{escape, refuse_all};
 use super::project::Project;
 use crate::error::CliError;
 use peer_compose::{Build, Stack};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The mounted paths that can have private files. They have no symbolic links.
-#[derive(Default)]
-pub struct PrivatePaths {
-    /// Folders with local data. All of their files are private.
-    data: Vec<PathBuf>,
-    /// Single files. One is private if it is named like a key, or if Git ignores it.
-    files: Vec<PathBuf>,
-    /// The other folders. Only the keys in them that Git does not track are private.
-    folders: Vec<PathBuf>,
+/// The paths in one folder that an image would get, but must not.
+pub struct Leaks {
+    /// The folder at which the lines of its `.dockerignore` start.
+    dir: PathBuf,
+    private: BTreeSet<PathBuf>,
+    undeclared: BTreeSet<PathBuf>,
 }
 
-impl PrivatePaths {
-    /// Records a mounted path.
-    pub fn add(&mut self, path: &Path, local: Local, kind: &Kind) {
-        // `local` is what the path holds on this machine, and `kind` is what its mount becomes.
-        let list = match (kind, local) {
-            (_, Local::File) => &mut self.files,
-            (Kind::Data, _) | (Kind::HostPath(_), Local::Ignored) => &mut self.data,
-            _ => &mut self.folders,
-        };
-        list.push(path.to_owned());
+impl Leaks {
+    /// Returns leaks of only `undeclared` paths.
+    pub fn of_undeclared(dir: &Path, undeclared: BTreeSet<PathBuf>) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            private: BTreeSet::new(),
+            undeclared,
+        }
     }
 
-    /// Returns the private paths that the Dockerfile of `context` copies.
-    fn copied_by(&self, context: &BuildContext, project: &Project) -> Vec<PathBuf> {
-        let in_git = |path: &Path, selection| {
-            let files = project
-                .git
-                .as_ref()
-                .and_then(|git| git.files(path, selection));
-            files.unwrap_or_default()
-        };
-        let mut copied = Vec::new();
+    /// Returns the error for the image of `subject`, with the lines for `ignore_file` that settle it.
+    pub fn error(&self, subject: &str, ignore_file: &Path) -> CliError {
+        let lines = self.exclusions();
+        let message = format!(
+            "{subject} could get the secrets or local data in {}",
+            Vec::from_iter(lines.iter().map(String::as_str)).join(", ")
+        );
 
-        for folder in &self.data {
-            if folder.starts_with(&context.dir)
-                && find_file(folder, &|file| context.copies(file)).is_some()
-            {
-                copied.push(folder.clone());
+        let mut hint = format!("add these lines to the end of {}:", ignore_file.display());
+        for line in &lines {
+            hint.push_str(&format!("\n    {line}"));
+        }
+        if let Some(path) = self.undeclared.difference(&self.private).next() {
+            let line = self.line_for(path);
+            hint.push_str(&format!(
+                "\nif a path belongs in the image, put ! before it, as in !{line}"
+            ));
+        }
+        CliError::new(message).hint(hint)
+    }
+
+    /// Returns the lines of a `.dockerignore` that exclude all paths. Paths with one name, such as
+    /// the caches of a compiler, share a line, unless Git tracks something of that name.
+    fn exclusions(&self) -> BTreeSet<String> {
+        let git = Git::open(&self.dir);
+        let tracked = git.and_then(|git| git.files(&self.dir, Selection::Tracked));
+        let tracked_names = BTreeSet::from_iter(tracked.iter().flatten().flatten());
+
+        let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for path in self.private.union(&self.undeclared) {
+            let name = path.file_name().unwrap_or_default();
+            by_name.entry(name).or_default().push(path);
+        }
+
+        let mut lines = BTreeSet::new();
+        for (name, paths) in by_name {
+            if paths.len() > 1 && !tracked_names.contains(name) {
+                lines.insert(format!("**/{}", self.line_for(Path::new(name))));
+            } else {
+                lines.extend(paths.iter().map(|path| self.line_for(path)));
             }
         }
+        lines
+    }
 
-        for file in self.files.iter().filter(|file| context.copies(file)) {
-            if is_named_like_key(file) || !in_git(file, Selection::Ignored).is_empty() {
-                copied.push(file.clone());
-            }
+    fn line_for(&self, path: &Path) -> String {
+        let pattern = escape(&literal_pattern(
+            path.strip_prefix(&self.dir).unwrap_or(path),
+        ));
+
+        // Without the slash, these characters would start a comment or an exception.
+        match pattern.strip_prefix('/') {
+            Some(line) if !line.starts_with(['#', '!']) => line.to_owned(),
+            _ => pattern,
         }
-
-        // A key that Git tracks in a folder belongs to the sources, such as one for tests.
-        for folder in &self.folders {
-            let tracked = BTreeSet::from_iter(in_git(folder, Selection::Tracked));
-            copied.extend(find_file(folder, &|file| {
-                is_named_like_key(file) && !tracked.contains(file) && context.copies(file)
-            }));
-        }
-
-        copied
     }
 }
 
-/// Fails if a build would get a file with secrets that the deploy reads, or would copy a key or
-/// local data that is `mounted` or that Git ignores. The stack's files of variables become
-/// private files of each build.
+/// Fails if a build would get a private or an undeclared path, with the lines for all builds. `data`
+/// has the mounted data folders. The stack's files with values become private files of each build.
 pub fn check_builds(
     stack: &mut Stack,
     project: &Project,
-    mounted: &PrivatePaths,
+    data: &[PathBuf],
 ) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+
     for (image, build) in &mut stack.builds {
-        build
-            .private_files
-            .extend(project.variable_files.iter().cloned());
+        let private = project.environments.private.iter().cloned();
+        build.private_files.extend(private);
 
         let additional = BuildContext::additional(build);
         for context in project.contexts.get(image).into_iter().chain(&additional) {
-            let leaked = leaked_paths(context, build, project, mounted);
-            if !leaked.is_empty() {
-                return Err(context.leak_error(image, &Vec::from_iter(leaked)));
+            let leaks = Leaks {
+                dir: context.dir.clone(),
+                private: private_paths(context, build, data),
+                undeclared: undeclared_paths(context, project),
+            };
+
+            if !leaks.private.is_empty() || !leaks.undeclared.is_empty() {
+                let subject = format!("not building {image}, because its image");
+                errors.push(leaks.error(&subject, &context.ignore_file));
             }
         }
     }
 
-    Ok(())
+    refuse_all(errors)
 }
 
 /// Returns the private paths that `build` would get from one of its contexts.
-fn leaked_paths(
-    context: &BuildContext,
-    build: &Build,
-    project: &Project,
-    mounted: &PrivatePaths,
-) -> BTreeSet<PathBuf> {
-    let mut leaked = BTreeSet::from_iter(mounted.copied_by(context, project));
+fn private_paths(context: &BuildContext, build: &Build, data: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let mut paths = BTreeSet::new();
 
-    // Git ignores the secrets and the database that are only for this machine. A context outside the
-    // project can be in another repository.
-    let git = Git::open(&context.dir);
-    let ignored = git.and_then(|git| git.files(&context.dir, Selection::Ignored));
-    for file in ignored.unwrap_or_default() {
-        let is_private = is_named_like_key(&file) || is_named_like_database(&file);
-        if is_private && file.is_file() && context.copies(&file) {
-            leaked.insert(file);
+    for folder in data.iter().filter(|folder| !context.excludes_all(folder)) {
+        if find_file(folder, &|file| context.copies(file)).is_some() {
+            paths.insert(folder.clone());
         }
     }
 
     // `exposes` is stricter than `copies`: it also counts what a `RUN` mount or a base image reads.
     for file in build.private_files.iter().map(|file| resolve(file)) {
         if file.is_file() && context.exposes(&file) {
-            leaked.insert(file);
+            paths.insert(file);
+        }
+    }
+    paths
+}
+
+/// Returns the undeclared paths that the Dockerfile of `context` copies.
+fn undeclared_paths(context: &BuildContext, project: &Project) -> BTreeSet<PathBuf> {
+    // A context outside the project can be in another repository.
+    let git = Git::open(&context.dir);
+
+    let mut paths = BTreeSet::new();
+    if let Some(git) = &git {
+        for path in git.ignored_paths(&context.dir) {
+            if context.copies_undeclared(&path) && !is_named_output(&path, context, git) {
+                paths.insert(path);
+            }
         }
     }
 
-    leaked
+    // A package in an ignored folder can have dotenv files of its own.
+    let is_skipped = |dir: &Path| paths.contains(dir) || context.excludes_all(dir);
+    let is_leaked = |file: &Path| {
+        project.environments.is_foreign(file, git.as_ref()) && context.copies_undeclared(file)
+    };
+    let foreign = find_all(&context.dir, &is_skipped, &is_leaked);
+
+    paths.extend(foreign);
+    paths
+}
+
+/// Returns true if the ignored `path` is a folder that the Dockerfile copies by its name, such as the
+/// output of a compiler. Git lists the paths in such a folder if it tracks a placeholder there.
+fn is_named_output(path: &Path, context: &BuildContext, git: &Git) -> bool {
+    if path.is_dir() && context.copies_by_name(path) {
+        return true;
+    }
+
+    let parent = path.parent();
+    parent.is_some_and(|dir| context.copies_by_name(dir) && git.ignores_new_files(dir))
 }

@@ -1,10 +1,11 @@
 //! Anonymous volumes that mask a part of a mount of sources, such as `/app/node_modules`.
 //!
-//! In development, such a volume lets the image's files show through the mount. A deploy leaves that
-//! mount out. The volume would outlive the task, and hide the files of every later image.
+//! In development, such a volume lets the image's files show through the mount. After a deploy, the
+//! image has all of these sources. The volume would outlive the task, and hide the files of every
+//! later image. Without it, the folder is read-only like the sources around it.
 
-use super::files::is_named_like_data;
-use super::paths::{LeftOut, escape};
+use super::files::is_placeholder_of_size;
+use super::paths::{DeployedMounts, Sources, escape};
 use crate::error::CliError;
 use crate::local_engine::docker;
 use peer_api_types::{Mount, MountType};
@@ -22,24 +23,32 @@ const MAX_ARCHIVE_BYTES: u64 = 1024 * 1024;
 /// id of each built image.
 pub async fn remove_masks(
     stack: &mut Stack,
-    left_out: &[LeftOut],
+    all_sources: &[Sources],
     image_ids: &BTreeMap<String, String>,
+    deployed: &DeployedMounts,
 ) -> Result<Vec<String>, CliError> {
     let mut lines = Vec::new();
 
-    for sources in left_out {
+    for sources in all_sources {
         let Some(image) = image_ids.get(&sources.image) else {
             continue;
         };
         let service = &mut stack.services[sources.service];
+        let old_mounts = deployed.get(&service.name).map_or(&[][..], Vec::as_slice);
         let mounts = service.spec.container_mut().mounts.get_or_insert_default();
 
         let mut kept = Vec::new();
         for mount in std::mem::take(mounts) {
             let target = mount.target.as_deref().unwrap_or_default();
 
-            // A volume on a directory without files masks nothing, so it is there for data.
-            if may_be_mask(&mount, &sources.target) && image_has_files(image, target).await? {
+            // A volume that is deployed may have data by now. One on a directory without files masks
+            // nothing, so it is there for data.
+            let mut old = old_mounts.iter();
+            let is_deployed = old.any(|old| old.target == mount.target && is_anonymous_data(old));
+            let is_inside = Path::new(target).starts_with(&sources.target);
+            let may_be_mask = is_anonymous_data(&mount) && is_inside && !is_deployed;
+
+            if may_be_mask && image_has_files(image, target).await? {
                 lines.push(format!(
                     "{} of {}: volume left out, the image has these files",
                     escape(target),
@@ -55,12 +64,10 @@ pub async fn remove_masks(
     Ok(lines)
 }
 
-/// Returns true for an anonymous volume below `sources`, unless its name stands for data.
-fn may_be_mask(mount: &Mount, sources: &str) -> bool {
-    let target = Path::new(mount.target.as_deref().unwrap_or_default());
+/// Returns true for a writable anonymous volume.
+fn is_anonymous_data(mount: &Mount) -> bool {
     let is_anonymous = mount.kind == Some(MountType::Volume) && mount.source.is_none();
-
-    is_anonymous && target.starts_with(sources) && !is_named_like_data(target)
+    is_anonymous && mount.read_only != Some(true)
 }
 
 /// Returns true if a local image has a file below `path`.
@@ -82,7 +89,7 @@ async fn image_has_files(image: &str, path: &str) -> Result<bool, CliError> {
     let _ = docker().args(["rm", "-v", &container]).output().await;
 
     let archive = archive.map_err(|error| failure(&error.to_string()))?;
-    Ok(has_files(&archive, super::files::is_placeholder))
+    Ok(has_files(&archive, is_placeholder_of_size))
 }
 
 /// Returns the start of the archive of `path`. It is empty if the container has no such path.

@@ -1,6 +1,9 @@
 //! Replaces the bind mounts of a project's paths, which the nodes do not have.
 //!
-//! A mount of a built service's sources is left out, because the image has them. Every other path
+//! Invariant: what a task writes below such a mount is kept, or the write fails, unless its service
+//! is labelled stateless.
+//!
+//! A mount of a built service's *sources* shows the files of the image, read-only. Every other path
 //! becomes one of these:
 //!
 //! - *Content*: its files are sent with the deploy, and mounted read-only.
@@ -9,23 +12,28 @@
 //!
 //! A path has one [`Kind`] for all services, so that a reader sees what a writer has stored.
 //!
-//! This file finds and classifies the paths. `replace` then rewrites their mounts, and `checks`
-//! refuses what would lose data. The *plan* is the list of changes that the deploy prints.
+//! This file finds and classifies the paths. `replace` then rewrites their mounts, and `checks` and
+//! `doubts` refuse what would lose data.
+//! The *plan* is the list of changes that the deploy prints.
 
 mod checks;
+mod doubts;
 mod host_mounts;
 mod replace;
+
+pub use doubts::refuse_all;
 
 use super::classify::{Deployed, Facts, Kind, Local};
 use super::content::{Content, Version};
 use super::files::resolve;
-use super::leaks::PrivatePaths;
 use super::project::{Project, stable_name};
 use crate::error::CliError;
 use crate::stack::volumes::label_volume_groups;
+use doubts::Undecided;
 use host_mounts::{keep_deployed_homes, keep_deployed_host_mounts};
 use peer_api_types::{Mount, MountType, ServiceSpec};
-use peer_compose::Stack;
+use peer_compose::{Stack, clean};
+use peer_model::spec::STATELESS_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -42,13 +50,13 @@ pub struct Paths {
     pub lines: BTreeSet<String>,
     /// The content that is still to be sent.
     pub contents: Vec<Content>,
-    pub left_out: Vec<LeftOut>,
-    /// The mounted paths that no image may get.
-    pub private: PrivatePaths,
+    pub sources: Vec<Sources>,
+    /// The mounted folders with local data, which no image may get. They have no symbolic links.
+    pub data: Vec<PathBuf>,
 }
 
-/// A mount of sources that was left out.
-pub struct LeftOut {
+/// A mount of sources that the service's image provides.
+pub struct Sources {
     /// The index of the service in the stack.
     pub service: usize,
     /// The name of the service's image.
@@ -74,16 +82,20 @@ struct ProjectPath {
     real: PathBuf,
     /// What the path holds on this machine, such as a file or a folder that Git ignores.
     local: Local,
-    /// What the path is in the stack that already runs.
-    deployed: Deployed,
     kind: Kind,
     /// The mounts of this path. There is at least one.
     uses: Vec<PathMount>,
 }
 
 impl ProjectPath {
-    fn is_writable(&self) -> bool {
-        self.uses.iter().any(|mount| mount.is_writable)
+    /// Returns true if the local files stand for what the tasks write.
+    fn has_local_data(&self) -> bool {
+        match self.kind {
+            Kind::Content => false,
+            // Git's files are no local data, such as a README.
+            Kind::Data => matches!(self.local, Local::Ignored | Local::Unknown),
+            Kind::HostPath(_) => self.local == Local::Ignored,
+        }
     }
 
     /// Returns an error about this path.
@@ -106,17 +118,18 @@ pub fn replace_paths(
     };
 
     let mut paths = Vec::new();
-    for (path, uses) in replacer.find_uses() {
-        paths.extend(replacer.classify(&path, uses)?);
+    let mut errors = Vec::new();
+    for (path, uses) in replacer.find_uses()? {
+        match replacer.classify(&path, uses) {
+            Ok(path) => paths.extend(path),
+            Err(error) => errors.push(error),
+        }
     }
+    refuse_all(errors)?;
 
+    let mut errors = Vec::new();
     for path in &paths {
-        replacer
-            .result
-            .private
-            .add(&path.real, path.local, &path.kind);
-
-        match &path.kind {
+        let replaced = match &path.kind {
             // Content and data both need `paths`, because one mounted path can be inside another.
             Kind::Content => replacer.replace_content(path, &paths),
             Kind::Data => replacer.replace_data(path, &paths),
@@ -124,9 +137,14 @@ pub fn replace_paths(
                 replacer.keep_host_path(path, source);
                 Ok(())
             }
+        };
+        errors.extend(replaced.err().map(|error| path.error(error)));
+
+        if path.has_local_data() {
+            replacer.result.data.push(path.real.clone());
         }
-        .map_err(|error| path.error(error))?;
     }
+    refuse_all(errors)?;
 
     // The remaining bind mounts are paths on the nodes. `~` expands to the home directory of the
     // user who deploys, so a mount such as `~/data` keeps the path with which it was deployed.
@@ -176,7 +194,7 @@ struct Replacer<'a> {
 
 impl Replacer<'_> {
     /// Returns the bind mounts of each path of the project.
-    fn find_uses(&self) -> BTreeMap<PathBuf, Vec<PathMount>> {
+    fn find_uses(&self) -> Result<BTreeMap<PathBuf, Vec<PathMount>>, CliError> {
         let mut uses: BTreeMap<PathBuf, Vec<PathMount>> = BTreeMap::new();
 
         for (index, service) in self.stack.services.iter().enumerate() {
@@ -185,9 +203,19 @@ impl Replacer<'_> {
                     continue;
                 };
                 let target = mount.target.clone().unwrap_or_default();
-                let Some(path) = self.local_path(source, &target, service.spec.image()) else {
+                let Some(mut path) = self.local_path(source, &target, service.spec.image()) else {
                     continue;
                 };
+
+                // An environment gets its own file in place of `.env`.
+                let written = clean(&self.stack.dir.join(source));
+                let own = self.stack.selection.own_file(&written).map_err(|error| {
+                    let key = format!("services.{}.volumes", service.short_name);
+                    CliError::new(format!("{key}: {error}")).hint(error.hint())
+                })?;
+                if let Some(name) = own.file_name().filter(|_| own != written) {
+                    path.set_file_name(name);
+                }
 
                 uses.entry(path).or_default().push(PathMount {
                     service: index,
@@ -198,7 +226,7 @@ impl Replacer<'_> {
             }
         }
 
-        uses
+        Ok(uses)
     }
 
     /// Returns the path on this machine that a mount's `source` stands for, or `None` if it is a
@@ -227,44 +255,95 @@ impl Replacer<'_> {
         let relative = self.project.relative(path);
         let real = resolve(path);
 
-        // A mount of the service's whole build context, or of a folder above it, is a mount of
-        // sources.
         let mut uses = Vec::new();
         for mount in all {
-            let context = self.project.contexts.get(self.image_of(&mount));
-            if context.is_some_and(|context| context.dir.starts_with(&real)) {
-                self.check_no_database(&real, &mount)
-                    .map_err(|error| error.about(&escape(&relative)))?;
-                self.leave_out(&relative, &mount);
+            if self.has_whole_context(&real, &mount) {
+                self.use_image(&relative, &mount);
             } else {
                 uses.push(mount);
             }
         }
-        let Some(first) = uses.first() else {
+        if uses.is_empty() {
             return Ok(None);
-        };
+        }
 
+        let local = Local::of(&real, self.project.git.as_ref());
+        let ignored = match local {
+            Local::Tracked => self.ignored_parts(&real, &uses),
+            _ => Vec::new(),
+        };
         let facts = Facts {
             path,
-            local: Local::of(&real, self.project.git.as_ref()),
+            local,
             deployed: self.deployed_as(&relative, &uses),
             is_writable: uses.iter().any(|mount| mount.is_writable),
             is_absolute: uses.iter().all(|mount| mount.is_absolute),
-            volume: &stable_name(&relative),
-            target: &first.target,
+            // The `.dockerignore` decides about the ignored files of the project's own folder.
+            has_ignored_part: !ignored.is_empty() && !self.project.dir.starts_with(&real),
         };
-        let kind = facts
-            .classify()
-            .map_err(|error| error.about(&escape(&relative)))?;
+
+        let kind = facts.classify().map_err(|doubt| {
+            self.doubt_error(&Undecided {
+                doubt,
+                relative: &relative,
+                real: &real,
+                uses: &uses,
+                ignored: &ignored,
+            })
+        })?;
 
         Ok(Some(ProjectPath {
-            local: facts.local,
-            deployed: facts.deployed,
+            local,
             relative,
             real,
             kind,
             uses,
         }))
+    }
+
+    /// Returns true if the folder `real` is the build context of the mount's service, or contains it,
+    /// and the image is built from those files.
+    fn has_whole_context(&self, real: &Path, mount: &PathMount) -> bool {
+        let context = self.project.contexts.get(self.image_of(mount));
+        context.is_some_and(|it| it.dir.starts_with(real) && it.dockerfile.may_read_context())
+    }
+
+    /// Returns true if the service's image has the folder `real` at the target of `mount`.
+    fn is_in_image(&self, real: &Path, mount: &PathMount) -> bool {
+        let context = self.project.contexts.get(self.image_of(mount));
+        real.is_dir() && context.is_some_and(|it| it.copies_to(real, Path::new(&mount.target)))
+    }
+
+    /// Returns the paths in the folder `real` that Git ignores, and that a task would look for there.
+    fn ignored_parts(&self, real: &Path, uses: &[PathMount]) -> Vec<PathBuf> {
+        if uses.iter().all(|mount| self.is_in_image(real, mount)) {
+            return Vec::new();
+        }
+        let git = self.project.git.as_ref();
+        let covered = self.covered_paths(real, uses);
+
+        let mut paths = self.project.ignored_paths(real);
+        paths.retain(|path| !self.project.environments.is_foreign(path, git));
+        paths.retain(|path| !covered.iter().any(|outer| path.starts_with(outer)));
+        paths
+    }
+
+    /// Returns the paths in the folder `real` that no task sees through its `uses`, because each of
+    /// those services has another mount in their place.
+    fn covered_paths(&self, real: &Path, uses: &[PathMount]) -> BTreeSet<PathBuf> {
+        let mut by_mount = Vec::new();
+
+        for mount in uses.iter().filter(|mount| !self.is_in_image(real, mount)) {
+            let others = mounts_of(&self.stack.services[mount.service].spec).iter();
+            let targets = others.filter_map(|other| other.target.as_deref().map(Path::new));
+            let inner = targets.filter_map(|target| target.strip_prefix(&mount.target).ok());
+
+            let below = inner.filter(|rest| *rest != Path::new(""));
+            by_mount.push(BTreeSet::from_iter(below.map(|rest| real.join(rest))));
+        }
+
+        let common = by_mount.into_iter().reduce(|all, next| &all & &next);
+        common.unwrap_or_default()
     }
 
     /// Returns what a path is in the deployed stack.
@@ -301,20 +380,34 @@ impl Replacer<'_> {
         }
     }
 
-    /// Removes a mount of sources, and records that in the plan.
-    fn leave_out(&mut self, relative: &str, mount: &PathMount) {
-        self.replace(mount, None);
-        self.result.left_out.push(LeftOut {
+    /// Gives a mount of sources the files of the image, and records that in the plan.
+    fn use_image(&mut self, relative: &str, mount: &PathMount) {
+        let service = &self.stack.services[mount.service];
+        let name = service.short_name.clone();
+        let labels = service.spec.labels.as_ref();
+        let label = labels.and_then(|labels| labels.get(STATELESS_LABEL));
+        let may_lose_writes = mount.is_writable && label.is_some_and(|value| value == "true");
+
+        // The agent fills a read-only anonymous volume from the image of each task.
+        let protection = Mount {
+            kind: Some(MountType::Volume),
+            target: Some(mount.target.clone()),
+            read_only: Some(true),
+            ..Mount::default()
+        };
+        self.replace(mount, Some(protection).filter(|_| !may_lose_writes));
+        self.result.sources.push(Sources {
             service: mount.service,
             image: self.image_of(mount).to_owned(),
             target: mount.target.clone(),
         });
 
-        let service = &self.stack.services[mount.service].short_name;
-        let mut text = format!("sources of {service}, left out because its tasks use the image");
-        if mount.is_writable {
-            text.push_str("; what they write there is not kept");
-        }
+        let access = match (may_lose_writes, mount.is_writable) {
+            (true, _) => "; it is stateless, so its writes are not kept",
+            (false, true) => " and read-only; a folder that it writes to needs a volume or a tmpfs",
+            (false, false) => " and read-only",
+        };
+        let text = format!("sources of {name}, from its image{access}");
         self.add_line(relative, &text);
     }
 

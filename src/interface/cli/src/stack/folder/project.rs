@@ -1,10 +1,9 @@
 //! The folder of a project, and the names of its paths in a stack.
-//!
-//! An *environment*, such as `staging`, has its own `compose.staging.yaml` and `.env.staging`.
 
 use super::build_context::BuildContext;
+use super::environments::EnvironmentFiles;
 use super::files::resolve;
-use super::git::{Git, Selection};
+use super::git::Git;
 use crate::error::CliError;
 use crate::stack::build::Builder;
 use peer_compose::{Stack, clean};
@@ -22,8 +21,7 @@ pub struct Project {
     pub git: Option<Git>,
     /// The main contexts of the builds, by image name.
     pub contexts: BTreeMap<String, BuildContext>,
-    /// The files of variables that the deploy reads, and those of all environments.
-    pub variable_files: Vec<PathBuf>,
+    pub environments: EnvironmentFiles,
     /// The Compose files as they are written, before variables are expanded.
     text: String,
 }
@@ -53,7 +51,7 @@ impl Project {
 
         Ok(Self {
             git: Git::open(&dir),
-            variable_files: variable_files(&dir, stack),
+            environments: EnvironmentFiles::find(&dir, stack),
             dir,
             contexts,
             text,
@@ -105,11 +103,10 @@ impl Project {
         })
     }
 
-    /// Returns what Git ignores at or below `path`. See [`Selection::Ignored`].
-    pub fn ignored_files(&self, path: &Path) -> Vec<PathBuf> {
+    /// Returns the result of [`Git::ignored_paths`], which is empty outside of a repository.
+    pub fn ignored_paths(&self, dir: &Path) -> Vec<PathBuf> {
         let git = self.git.as_ref();
-        git.and_then(|git| git.files(path, Selection::Ignored))
-            .unwrap_or_default()
+        git.map(|git| git.ignored_paths(dir)).unwrap_or_default()
     }
 
     /// Returns a local path as the Compose file could give it, such as `./data` or `../common`.
@@ -128,36 +125,6 @@ impl Project {
 
         relative.display().to_string()
     }
-}
-
-/// Returns the files with the variables of the project in `dir`. They need not exist.
-fn variable_files(dir: &Path, stack: &Stack) -> Vec<PathBuf> {
-    let mut files = vec![dir.join(".env")];
-    for file in stack.variable_files.iter().flat_map(std::path::absolute) {
-        // The folder may be reached through a symbolic link, and the file itself may be one.
-        let folder = resolve(file.parent().unwrap_or(&file));
-        files.push(folder.join(file.file_name().unwrap_or_default()));
-    }
-
-    // An image for staging must not have the passwords of production. A name such as `.env.example`
-    // is that of an environment only if it also has a Compose file.
-    let Some(base) = stack.files.first() else {
-        return files;
-    };
-    let stem = base.file_stem().unwrap_or_default().display();
-    let extension = base.extension().unwrap_or_default().display();
-
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        let name = entry.file_name().display().to_string();
-        if let Some(environment) = name.strip_prefix(".env.")
-            && dir
-                .join(format!("{stem}.{environment}.{extension}"))
-                .exists()
-        {
-            files.push(entry.path());
-        }
-    }
-    files
 }
 
 /// Returns a name for `text` that is valid for a volume and an image. The hash at its end keeps it

@@ -8,7 +8,7 @@ use super::paths::{DeployedMounts, Paths, mounts_of, replace_paths};
 use super::project::{Project, stable_name};
 use crate::error::CliError;
 use peer_api_types::Mount;
-use peer_compose::{LoadOptions, Stack, Variables};
+use peer_compose::{Dialect, LoadOptions, Loader, Stack, Variables};
 use peer_engine::images::ContentFiles;
 use serde_json::json;
 use std::path::PathBuf;
@@ -21,6 +21,8 @@ struct Folder {
     deployed: DeployedMounts,
     /// The number of deploys, which serves as the time.
     deploys: u64,
+    /// The value of `--environment`.
+    environment: Option<&'static str>,
 }
 
 impl Folder {
@@ -29,6 +31,7 @@ impl Folder {
             dir: tempfile::tempdir().unwrap(),
             deployed: DeployedMounts::new(),
             deploys: 0,
+            environment: None,
         };
         folder.write(files);
         folder
@@ -71,7 +74,8 @@ impl Folder {
             environment: Variables::from([("PWD".to_owned(), pwd), ("HOME".to_owned(), home)]),
             env_files: &[],
         };
-        peer_compose::load_project(&options).unwrap()
+        let loader = Loader::open(Dialect::Project, &options, self.environment).unwrap();
+        loader.load(&Variables::new()).unwrap()
     }
 
     /// Does the local steps of a deploy of a Compose file.
@@ -79,7 +83,7 @@ impl Folder {
         let mut stack = self.load(text);
         let project = Project::open(&[self.path("compose.yaml")], &stack).await?;
         let paths = replace_paths(&mut stack, &project, &self.deployed)?;
-        check_builds(&mut stack, &project, &paths.private)?;
+        check_builds(&mut stack, &project, &paths.data)?;
 
         self.deploys += 1;
         for content in &paths.contents {
@@ -106,8 +110,40 @@ impl Folder {
         match self.deployed["shop_web"].first() {
             None => "left out".to_owned(),
             Some(mount) if Version::of(mount).is_some() => "content".to_owned(),
+            Some(mount) if mount.source.is_none() => {
+                assert_eq!(mount.read_only, Some(true));
+                "read-only image".to_owned()
+            }
             Some(mount) => mount.source.clone().unwrap(),
         }
+    }
+
+    /// Returns the paths that a deploy sends for the first content among `mounts`.
+    async fn sent(&mut self, mounts: &str) -> Vec<String> {
+        let text = format!("services: {{web: {{image: a, volumes: [{mounts}]}}}}");
+        let paths = self.deploy_file(&text).await.unwrap();
+
+        match &paths.contents[0].files {
+            ContentFiles::Folder { entries, .. } => {
+                entries.iter().map(|it| it.display().to_string()).collect()
+            }
+            ContentFiles::File(file) => vec![file.file_name().unwrap().display().to_string()],
+        }
+    }
+
+    /// Returns the refusal of a build of the folder, or an empty text.
+    async fn build(&mut self) -> String {
+        let result = self.deploy_file("services: {web: {build: .}}").await;
+        result.err().as_ref().map(describe).unwrap_or_default()
+    }
+
+    /// Appends the lines that `refusal` prints to the `.dockerignore`.
+    fn follow(&self, refusal: &str) {
+        let lines = refusal.lines().filter_map(|line| line.strip_prefix("    "));
+        let old = std::fs::read_to_string(self.path(".dockerignore")).unwrap_or_default();
+
+        let text = format!("{old}\n{}", Vec::from_iter(lines).join("\n"));
+        self.write(&[(".dockerignore", &text)]);
     }
 }
 
@@ -126,13 +162,16 @@ fn name_of_a_path_is_stable_valid_and_distinct() {
 #[tokio::test]
 async fn path_is_classified_by_its_files_and_by_git() {
     let mut folder = Folder::new(&[
-        (".gitignore", "/ignored\n/kept/*\n!.gitkeep\n*.sqlite"),
+        (
+            ".gitignore",
+            "/ignored\n/kept/*\n/seeded/*\n!.gitkeep\n!seed\n*.sqlite",
+        ),
         ("nginx.conf", ""),
         ("site [1]/index.html", "a"),
         ("ignored/a", "a"),
         ("kept/.gitkeep", ""),
-        ("kept/a", "a"),
-        ("empty/sub/.keep", ""),
+        ("seeded/seed", "a"),
+        ("empty/sub/any-name", "\n"),
         ("mixed/seed.json", "a"),
         ("mixed/app.sqlite", "a"),
         ("data/README.md", "a"),
@@ -146,18 +185,19 @@ async fn path_is_classified_by_its_files_and_by_git() {
         ("${PWD}/site [1]:/a", "content"),
         ("./ignored:/a:ro", "content"),
         ("./new:/a:ro", "content"),
-        ("./ignored:/a", "shop_ignored-"),
+        ("./ignored:/a", "./ignored: Git ignores it"),
         ("./kept:/a", "shop_kept-"),
         ("./empty:/a", "shop_empty-"),
-        ("./data:/a", "shop_data-"),
+        ("./data:/a", "content"),
+        ("./seeded:/a", "./seeded: Git ignores a part"),
         ("./missing:/a", "shop_missing-"),
-        ("./acme.json:/a", "a database cannot be one"),
+        ("./acme.json:/a", "content"),
         ("${PWD}/missing/:/a", "shop_missing-"),
-        ("./new:/a", "./new: cannot tell"),
-        ("./mixed:/a", "./mixed: it has both"),
-        ("./mixed/app.sqlite:/a", "a database cannot be one"),
-        ("./missing:/a:ro", "does not exist"),
-        ("./missing.conf:/a", "does not exist"),
+        ("./new:/a", "./new: Git does not track"),
+        ("./mixed:/a", "./mixed: Git ignores a part"),
+        ("./mixed:/a:ro", "content"),
+        ("./missing:/a:ro", "it is missing"),
+        ("./.env:/a", "it is missing"),
     ] {
         folder.deployed.clear();
         let actual = folder.deploy("image: a", mount).await;
@@ -166,40 +206,62 @@ async fn path_is_classified_by_its_files_and_by_git() {
 }
 
 #[tokio::test]
-async fn folder_without_git_is_refused_with_both_fixes() {
+async fn undeclared_folders_are_refused_at_once_with_lines_that_settle_them() {
+    let mut folder = Folder::new(&[
+        (".gitignore", "dist\nbuild"),
+        ("dist/index.html", "a"),
+        ("public/index.html", "a"),
+        ("public/build/app.js", "a"),
+    ]);
+    let build = format!("{}:/html/build", stable_name("./public/build"));
+
+    let error = folder
+        .deploy("image: a", "./dist:/d', './public:/html")
+        .await;
+
+    for line in ["- ./dist:/d:ro", "- ./public:/html:ro", &build] {
+        assert!(error.contains(line), "{error}");
+    }
+    assert!(error.contains("peer volume import shop_dist-"), "{error}");
+
+    let text = format!(
+        "{{services: {{web: {{image: a, volumes: ['./dist:/d:ro', './public:/html', '{build}']}}}}, \
+         volumes: {{{}: {{}}}}}}",
+        stable_name("./public/build")
+    );
+    folder.deploy_file(&text).await.unwrap();
+}
+
+#[tokio::test]
+async fn folder_without_git_is_refused() {
     let mut folder = Folder::without_git(&[("site/a", "a")]);
 
     let error = folder.deploy("image: a", "./site:/a").await;
 
-    assert!(
-        error.contains("add :ro") && error.contains("mount site-"),
-        "{error}"
-    );
+    assert!(error.contains("- ./site:/a:ro"), "{error}");
 }
 
 #[tokio::test]
-async fn only_what_the_image_has_at_the_target_is_left_out() {
+async fn folder_that_the_image_has_at_the_target_is_read_only() {
     let mut folder = Folder::new(&[
         DOCKERFILE,
         (".dockerignore", "docs"),
         ("src/a.py", "a"),
         ("avatars/default.png", "a"),
         ("docs/a", "a"),
-        ("uploads/sample", "a"),
     ]);
 
     let absolute = format!("{}:/code", folder.dir.path().display());
 
     for (mount, expected) in [
-        (".:/code", "left out"),
-        (&absolute, "left out"),
-        ("./src:/app/src", "left out"),
-        ("./src/a.py:/app/src/a.py:ro", "left out"),
-        ("./avatars:/app/avatars:ro", "left out"),
-        ("./avatars:/app/avatars", "content"),
+        (".:/code", "read-only image"),
+        (&absolute, "read-only image"),
+        ("./src:/app/src", "read-only image"),
+        ("./src/a.py:/app/src/a.py:ro", "content"),
+        ("./avatars:/app/avatars:ro", "read-only image"),
+        ("./avatars:/app/avatars", "read-only image"),
         ("./src:/etc/src", "content"),
         ("./docs:/app/docs", "content"),
-        ("./uploads:/app/uploads", "content"),
         ("./files:/app/files", "shop_files-"),
     ] {
         let actual = folder.deploy("build: .", mount).await;
@@ -208,37 +270,159 @@ async fn only_what_the_image_has_at_the_target_is_left_out() {
 }
 
 #[tokio::test]
-async fn database_in_writable_sources_is_refused_unless_it_has_a_mount() {
+async fn sources_accept_writes_only_in_a_stateless_service() {
     let mut folder = Folder::new(&[
         DOCKERFILE,
-        (".gitignore", "*.sqlite3"),
-        (".dockerignore", "var"),
-        ("var/.gitkeep", ""),
-        ("var/db.sqlite3", "a"),
+        (".gitignore", "uploads"),
+        (".dockerignore", "wp/uploads"),
+        ("wp/index.php", "a"),
+        ("wp/uploads/photo", "a"),
     ]);
+    let stateless = "build: ., deploy: {labels: {peer.stateless: 'true'}}";
 
-    let error = folder.deploy("build: .", ".:/app").await;
-    assert!(error.contains("the database ./var/db.sqlite3"), "{error}");
-
-    let mounted = folder.deploy("build: .", ".:/app', './var:/app/var").await;
-    assert!(mounted.starts_with("shop_var-"), "{mounted}");
+    for (keys, mount, expected) in [
+        ("build: .", ".:/app", "read-only image"),
+        ("build: .", "./wp:/app/wp", "read-only image"),
+        (stateless, ".:/app", "left out"),
+        (stateless, ".:/app:ro", "read-only image"),
+    ] {
+        assert_eq!(folder.deploy(keys, mount).await, expected, "{keys} {mount}");
+    }
 }
 
 #[tokio::test]
-async fn secrets_of_the_project_are_not_sent_with_its_folder() {
-    let mut folder = Folder::new(&[(".gitignore", ".env*\ndist"), ("dist", "")]);
+async fn context_that_the_dockerfile_does_not_read_is_sent() {
+    let mut folder = Folder::new(&[("Dockerfile", "FROM php"), ("index.php", "a")]);
+
+    assert_eq!(folder.deploy("build: .", ".:/www").await, "content");
+}
+
+#[tokio::test]
+async fn checkout_without_the_files_never_replaces_content_with_nothing() {
+    let mut folder = Folder::new(&[
+        (".gitignore", "dist/*\n!.gitkeep"),
+        ("dist/.gitkeep", ""),
+        ("dist/a", "a"),
+    ]);
+    assert_eq!(folder.deploy("image: a", "./dist:/a:ro").await, "content");
+
+    std::fs::remove_file(folder.path("dist/a")).unwrap();
+
+    for mount in ["./dist:/a:ro", "./dist:/a"] {
+        let error = folder.deploy("image: a", mount).await;
+        assert!(error.contains("empty, so the service would"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn ignored_files_of_the_project_are_sent_only_if_declared() {
+    let mut folder = Folder::new(&[(".gitignore", ".env*\ndist\nid_rsa")]);
     folder.write(&[(".env", "A=1"), (".env.production", "A=2")]);
+    folder.write(&[("dist", "a"), ("id_rsa", "a")]);
 
-    let text = "services: {web: {image: a, volumes: ['.:/site:ro']}}";
-    let paths = folder.deploy_file(text).await.unwrap();
+    let error = folder.deploy("image: a", ".:/site:ro").await;
+    assert!(error.contains("local data in dist, id_rsa;"), "{error}");
 
-    let ContentFiles::Folder { entries, .. } = &paths.contents[0].files else {
-        panic!("the content is a file");
-    };
+    folder.write(&[(".dockerignore", "id_rsa\n!dist")]);
     assert_eq!(
-        *entries,
-        [".gitignore", "compose.yaml", "dist"].map(PathBuf::from)
+        folder.sent("'.:/site:ro'").await,
+        [".dockerignore", ".gitignore", "compose.yaml", "dist"]
     );
+}
+
+/// A project whose environment `production` has each kind of file. Git tracks all of them.
+const ENVIRONMENTS: [(&str, &str); 9] = [
+    DOCKERFILE,
+    (".env", "A=default"),
+    (".env.staging", "A=staging"),
+    (".env.qa", "A=qa"),
+    ("conf/.env", "A=default"),
+    ("conf/a", "a"),
+    ("conf/live", "A=production"),
+    (
+        "compose.production.yaml",
+        "services: {web: {env_file: conf/live}}",
+    ),
+    (".dockerignore", ".env\n.env.staging"),
+];
+
+#[tokio::test]
+async fn mounts_of_an_environment_have_only_its_own_files() {
+    let mut folder = Folder::new(&ENVIRONMENTS);
+    folder.environment = Some("staging");
+
+    assert_eq!(folder.sent("'./.env:/app/.env'").await, [".env.staging"]);
+    assert_eq!(folder.sent("'./conf:/conf:ro'").await, ["a"]);
+
+    let error = folder.deploy("image: a", "./.env.qa:/a").await;
+    assert!(
+        error.contains("another environment than staging"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn image_of_an_environment_gets_no_file_of_another() {
+    let mut folder = Folder::new(&ENVIRONMENTS);
+    assert_eq!(folder.build().await, "");
+
+    folder.environment = Some("staging");
+    let error = folder.build().await;
+    let files = ".env.qa, compose.production.yaml, conf/.env, conf/live;";
+    assert!(error.contains(files), "{error}");
+
+    folder.follow(&error);
+    assert_eq!(folder.build().await, "");
+
+    folder.environment = None;
+    folder.write(&[(".env.untracked", "A=1")]);
+    assert!(folder.build().await.contains("in .env.untracked;"));
+}
+
+#[tokio::test]
+async fn image_gets_an_ignored_path_only_if_a_file_names_it() {
+    for (copy, ignore, is_refused) in [
+        (". .", "", true),
+        ("* .", "", true),
+        (". .", "*\n!o*", true),
+        (". .", "!out", false),
+        (". .", "out", false),
+        (". .", "out\n!out/*.jar", false),
+        (". .", "out\n!**/*.jar", true),
+        ("out /out", "", false),
+        ("out/*.jar /", "", false),
+        ("Dockerfile /", "", false),
+    ] {
+        let mut folder = Folder::new(&[
+            ("Dockerfile", &format!("FROM a\nCOPY {copy}")),
+            (".dockerignore", ignore),
+            (".gitignore", "out"),
+            ("out/a.jar", "a"),
+        ]);
+
+        let error = folder.build().await;
+        assert_eq!(!error.is_empty(), is_refused, "{copy} {ignore}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn printed_lines_exclude_ignored_paths_of_any_name() {
+    let mut folder = Folder::new(&[
+        DOCKERFILE,
+        (".gitignore", "cache\n*.key"),
+        ("a/cache/x", "a"),
+        ("a/x", "a"),
+        ("b/cache/x", "a"),
+        ("b/x", "a"),
+        ("#[1] é.key", "a"),
+        ("!.key", "a"),
+    ]);
+
+    let error = folder.build().await;
+    assert!(error.contains("\n    **/cache"), "{error}");
+
+    folder.follow(&error);
+    assert_eq!(folder.build().await, "");
 }
 
 #[tokio::test]
@@ -292,10 +476,11 @@ async fn deployed_data_is_never_hidden_by_a_change_of_the_folder() {
     assert!(renamed.contains("would hide the data of ./up"), "{renamed}");
 
     folder.git(&["add", "up"]);
-    let tracked = folder.deploy("image: a", "./up:/a").await;
-    let fix = format!("mount {}:/a", volume.trim_start_matches("shop_"));
-    assert!(tracked.contains(&fix), "{tracked}");
-    assert_eq!(folder.deploy("image: a", "./up:/a:ro").await, "content");
+    let fix = format!("- {}:/a", volume.trim_start_matches("shop_"));
+    for mount in ["./up:/a", "./up:/a:ro"] {
+        let error = folder.deploy("image: a", mount).await;
+        assert!(error.contains(&fix), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -339,22 +524,15 @@ async fn only_changed_content_changes_the_mount() {
 
 #[tokio::test]
 async fn local_data_inside_content_is_not_sent() {
-    let mut folder = Folder::new(&[
-        (".gitignore", "up\n*.log"),
-        ("site/a", ""),
-        ("site/a.log", ""),
-        ("site/up/photo", ""),
-    ]);
+    let mut folder = Folder::new(&[(".gitignore", "up"), ("site/a", "a")]);
+    folder.sent("'./site:/s', './site/up:/s/up'").await;
+    folder.write(&[("site/up/photo", "a")]);
 
-    for (option, expected) in [("rw", &["a"][..]), ("ro", &["a", "a.log"])] {
-        let mounts = format!("['./site:/s:{option}', './site/up:/s/up']");
-        let text = format!("services: {{web: {{image: a, volumes: {mounts}}}}}");
-        let paths = folder.deploy_file(&text).await.unwrap();
-
-        let ContentFiles::Folder { entries, .. } = &paths.contents[0].files else {
-            panic!("the content is a file");
-        };
-        assert_eq!(*entries, Vec::from_iter(expected.iter().map(PathBuf::from)));
+    for inner in ["./site/up:/s/up", "/s/up"] {
+        for option in ["rw", "ro"] {
+            let mounts = format!("'./site:/s:{option}', '{inner}'");
+            assert_eq!(folder.sent(&mounts).await, ["a"], "{mounts}");
+        }
     }
 }
 
@@ -381,24 +559,16 @@ async fn build_that_would_get_private_files_is_refused_until_they_are_excluded()
             "}, db: {image: a, env_file: db.vars}}",
         ),
         ("pw", "pw", "}}\nsecrets: {pw: {file: ./pw}}"),
-        (
-            "tls.key",
-            "tls.key",
-            ", volumes: ['./tls.key:/app/tls.key:ro']}}",
-        ),
-        (
-            "tls/a.key",
-            "tls/a.key",
-            ", volumes: ['./tls:/app/tls:ro']}}",
-        ),
-        ("up/photo", "up", ", volumes: ['./up:/app/up']}}"),
+        ("tls/a", "tls", ", volumes: ['./tls:/app/tls:ro']}}"),
+        ("id_rsa", "id_rsa", "}}"),
+        (".npmrc", ".npmrc", "}}"),
     ] {
-        let ignored = (".gitignore", "up\ntls\n.env.*\n*.sqlite3");
+        let ignored = (".gitignore", "tls\n.env.*\n*.sqlite3\nid_rsa\n.npmrc");
         let mut folder = Folder::new(&[DOCKERFILE, ignored, (file, "A=1")]);
         let text = format!("services: {{web: {{build: .{rest}");
 
         let error = describe(&folder.deploy_file(&text).await.err().unwrap());
-        assert!(error.contains(&format!("add the line {line} ")), "{error}");
+        assert!(error.contains(&format!("\n    {line}")), "{error}");
 
         folder.write(&[(".dockerignore", line)]);
         folder.deploy_file(&text).await.unwrap();

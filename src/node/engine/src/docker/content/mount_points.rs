@@ -13,7 +13,6 @@ use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, InspectImageOptions, UploadToContainerOptionsBuilder,
 };
 use peer_model::engine::{ContainerPlan, OpError};
-use peer_model::images::pushed::content::CONTENT_DIR;
 use peer_model::spec::{self, MountKind};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -63,10 +62,11 @@ impl DockerEngine {
     }
 
     /// Adds the mount points below `target` that `volume` lacks. The engine cannot create them in a
-    /// read-only mount.
+    /// read-only mount. The volume's helper mounts it at `top`.
     pub(super) async fn add_mount_points(
         &self,
         volume: &str,
+        top: &str,
         target: &str,
         points: &BTreeMap<PathBuf, EntryType>,
     ) -> Result<(), OpError> {
@@ -74,7 +74,7 @@ impl DockerEngine {
         // The engine's API reaches a volume's files only through a container. The helper is the one
         // that filled the volume. It never runs, and mounts the volume writable at `top`.
         let helper = helper_name(volume);
-        let top = Path::new("/").join(CONTENT_DIR);
+        let top = Path::new(top);
 
         // The points are sorted, so those inside a nested mount directly follow that mount.
         let mut nested_mount: Option<&Path> = None;

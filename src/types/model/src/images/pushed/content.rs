@@ -46,6 +46,14 @@ impl Mount {
             is_file: option(FILE_OPTION) == Some("true"),
         })
     }
+
+    /// Returns true if the mount shows the image's own files at its target, and lets no task write
+    /// there. That is a read-only anonymous volume, which older engines refuse. The agent therefore
+    /// fills it like a volume of content.
+    pub fn protects_image_files(&self) -> bool {
+        let is_anonymous = self.kind == MountKind::Volume && self.source.is_none();
+        is_anonymous && self.read_only && self.options.is_empty()
+    }
 }
 
 impl ContainerSpec {

@@ -82,6 +82,9 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
     if spec::has_placeholder(&revision.spec_json) {
         return Feature::LATEST;
     }
+    if protects_image_files(&revision.spec_json) {
+        return Feature::LATEST;
+    }
     if has_route_rules(&revision.spec_json) {
         return Feature {
             name: "a rule of a route",
@@ -98,6 +101,19 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
         }
     }
     Feature::BASE
+}
+
+/// Returns true if the spec has a mount that an older agent would leave to its engine to refuse.
+fn protects_image_files(spec_json: &str) -> bool {
+    if !spec_json.contains("\"Mounts\"") {
+        return false;
+    }
+
+    let Ok(spec) = spec::parse(spec_json) else {
+        return false;
+    };
+    let mut mounts = spec.task.container.mounts.iter();
+    mounts.any(spec::Mount::protects_image_files)
 }
 
 /// Returns true if an older agent cannot parse a route of the spec.

@@ -1,61 +1,14 @@
 //! The checks that refuse a deploy in which a replaced mount would hide or lose data.
 //!
-//! A deploy replaces the bind mounts of a project's folders. A mount of *sources* is left out,
-//! because the image has them. A *data* folder becomes a named volume, whose `PATH_LABEL` names
-//! that folder. A path's `uses` are its mounts.
+//! A deploy replaces the bind mounts of a project's folders. A *data* folder becomes a named volume,
+//! whose `PATH_LABEL` names that folder. A path's `uses` are its mounts.
 
-use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape, mounts_of};
+use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape};
 use crate::error::CliError;
 use crate::stack::folder::classify::{Kind, Local};
-use crate::stack::folder::files::is_named_like_database;
 use std::path::Path;
 
 impl Replacer<'_> {
-    /// Fails if the `sources` that `mount` would leave out have a database that the service can write
-    /// to. Each task would lose its writes.
-    pub(super) fn check_no_database(
-        &self,
-        sources: &Path,
-        mount: &PathMount,
-    ) -> Result<(), CliError> {
-        if !mount.is_writable {
-            return Ok(());
-        }
-
-        // Deeper down, a database that Git does not ignore is usually for tests.
-        let mut files = self.project.ignored_files(sources);
-        let entries = std::fs::read_dir(sources).into_iter().flatten().flatten();
-        files.extend(entries.map(|entry| entry.path()));
-
-        // A database below one of the service's other mounts does not depend on this one.
-        let others = mounts_of(&self.stack.services[mount.service].spec).iter();
-        let targets = others.filter_map(|other| other.target.as_ref());
-        let inner_targets = Vec::from_iter(targets.filter(|target| {
-            Path::new(target).starts_with(&mount.target) && **target != mount.target
-        }));
-
-        for file in files {
-            let Ok(rest) = file.strip_prefix(sources) else {
-                continue;
-            };
-            let place = Path::new(&mount.target).join(rest);
-            let is_mounted = inner_targets.iter().any(|target| place.starts_with(target));
-
-            if is_named_like_database(&file) && file.is_file() && !is_mounted {
-                let file = escape(&self.project.relative(&file));
-                return Err(CliError::new(format!(
-                    "a deploy leaves these sources out, so each update would reset the database {file}"
-                ))
-                .hint(
-                    "move it into a folder that Git ignores and mount that, or delete the file or \
-                     this mount if production does not use it",
-                ));
-            }
-        }
-
-        Ok(())
-    }
-
     /// Fails if `mount` would replace the volume of another folder, as after a renaming.
     pub(super) fn check_not_renamed(
         &self,

@@ -3,20 +3,21 @@
 //! *Content* is sent with the deploy and mounted read-only. *Data* becomes a named volume. A *host
 //! path* stays a bind mount on the node. `add_line` adds to the plan that the deploy prints.
 
-use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape};
+use super::{PATH_LABEL, ProjectPath, Replacer, escape};
 use crate::error::CliError;
-use crate::stack::folder::classify::{Deployed, Kind, Local};
+use crate::stack::folder::build_context::read_text;
+use crate::stack::folder::classify::{Kind, Local};
 use crate::stack::folder::content::{self, Content};
-use crate::stack::folder::files::{
-    has_source_code, is_named_like_data, is_named_like_key, is_placeholder, list_content,
-};
+use crate::stack::folder::dockerignore::DockerIgnore;
+use crate::stack::folder::files::{find_all, is_placeholder, list_content};
+use crate::stack::folder::leaks::Leaks;
 use crate::stack::folder::project::stable_name;
 use peer_api_types::{Mount, MountType, StringMap, VolumeOptions, omit_empty};
 use peer_compose::NAMESPACE_LABEL;
 use peer_engine::images::ContentFiles;
 use peer_model::images::pushed::content::IMAGE_PREFIX;
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 impl Replacer<'_> {
     /// Mounts `path` as content in each service whose image lacks it, and lists the files to send.
@@ -30,56 +31,40 @@ impl Replacer<'_> {
 
         let mut is_mounted = false;
         for mount in &path.uses {
-            if self.is_in_image(path, mount) {
-                self.leave_out(&path.relative, mount);
+            if self.is_in_image(&path.real, mount) {
+                self.use_image(&path.relative, mount);
             } else {
                 self.replace(mount, Some(content::mount(&source, &mount.target)));
                 is_mounted = true;
             }
         }
-
-        if path.deployed == Deployed::VolumeMadeReadOnly {
-            let volume = self.volume_name(&path.relative);
-            let text = format!("the volume {volume} keeps its data, but is no longer mounted");
-            self.add_line(&path.relative, &text);
-        }
         if !is_mounted {
             return Ok(());
         }
 
-        // Local data is never sent. A folder without `:ro` may hold some beside its tracked files.
-        let mut ignored = Vec::new();
-        if path.is_writable() && path.local == Local::Tracked {
-            ignored = self.project.ignored_files(&path.real);
-        }
-
-        // The project's own folder has the secrets of all services.
-        let mut secrets = Vec::new();
-        if self.project.dir.starts_with(&path.real) {
-            secrets = self.project.ignored_files(&path.real);
-            secrets.extend(self.project.variable_files.iter().cloned());
-            secrets.retain(|file| is_named_like_key(file) && file.is_file());
-        }
-
-        // A data folder inside this one has its own volume, so its files are not sent either.
+        // A data folder inside this one has its own volume, so its files are not sent.
         let data = all.iter().filter(|other| other.kind == Kind::Data);
         let mut skipped = BTreeSet::from_iter(data.map(|other| other.real.clone()));
-        skipped.extend(ignored.iter().chain(&secrets).cloned());
+        skipped.extend(self.covered_paths(&path.real, &path.uses));
+
+        let withheld = self.withheld_paths(&path.real, &skipped)?;
+        skipped.extend(withheld.iter().cloned());
 
         let files = list_content(&path.real, &skipped)?;
         // Without files of its own, the folder is only mounted for the data folders inside it.
-        if has_no_files(&files) {
+        let is_empty = has_no_files(&files);
+        if is_empty {
             self.check_inner_data(path, all)?;
         }
 
-        let omission = match (ignored.is_empty(), secrets.is_empty()) {
-            (false, _) => ", without the files that Git ignores",
-            (true, false) => ", without environment files and keys",
-            (true, true) => "",
-        };
-        let text = format!("content, sent with the deploy and read-only{omission}");
+        let mut text = "content, sent with the deploy and read-only".to_owned();
+        if !withheld.is_empty() {
+            let names = withheld.iter().map(|it| escape(&self.project.relative(it)));
+            text.push_str(&format!(", without {}", Vec::from_iter(names).join(", ")));
+        }
         self.add_line(&path.relative, &text);
 
+        let git = self.project.git.as_ref();
         let name = stable_name(&format!("{}/{}", self.stack.name, path.relative));
         self.result.contents.push(Content {
             source,
@@ -87,24 +72,60 @@ impl Replacer<'_> {
             image: format!("{IMAGE_PREFIX}{name}:latest"),
             files,
             deployed: self.deployed_versions(&path.relative),
+            is_unbuilt: is_empty && git.is_some_and(|git| git.ignores_new_files(&path.real)),
         });
         Ok(())
     }
 
-    /// Returns true if the service's image has the content of `path` at the target of `mount`.
-    fn is_in_image(&self, path: &ProjectPath, mount: &PathMount) -> bool {
-        // Without its mount, such a folder would accept writes and lose them with the task.
-        let may_get_data = || {
-            path.local == Local::File
-                || is_named_like_data(&path.real)
-                || !has_source_code(&path.real)
-        };
-        if mount.is_writable && may_get_data() {
-            return false;
+    /// Returns the paths in the content `real` that are not sent, apart from those already `skipped`.
+    ///
+    /// No folder brings the files of another environment. The project's own folder also has the
+    /// secrets of all services, so it follows the [rules of a build](crate::stack::folder::leaks).
+    fn withheld_paths(
+        &self,
+        real: &Path,
+        skipped: &BTreeSet<PathBuf>,
+    ) -> Result<BTreeSet<PathBuf>, CliError> {
+        let environments = &self.project.environments;
+        let git = self.project.git.as_ref();
+        let is_foreign = |file: &Path| environments.is_foreign(file, git);
+
+        let mut withheld = BTreeSet::new();
+        if self.project.dir.starts_with(real) {
+            let private = environments.private.iter().cloned();
+            withheld.extend(private.filter(|file| file.starts_with(real) && file.is_file()));
+
+            let ignore_file = real.join(".dockerignore");
+            let ignore = DockerIgnore::parse(&read_text(&ignore_file));
+
+            let mut undeclared = BTreeSet::new();
+            for path in self.project.ignored_paths(real) {
+                let is_skipped = skipped.iter().any(|outer| path.starts_with(outer));
+                if is_skipped || withheld.contains(&path) || is_foreign(&path) {
+                    continue;
+                }
+
+                let relative = path.strip_prefix(real).unwrap_or(&path);
+                if ignore.excludes(relative) {
+                    withheld.insert(path);
+                } else if !ignore.includes_by_name(relative) {
+                    undeclared.insert(path);
+                }
+            }
+
+            if !undeclared.is_empty() {
+                let leaks = Leaks::of_undeclared(real, undeclared);
+                return Err(
+                    leaks.error("the image that carries the project's folder", &ignore_file)
+                );
+            }
         }
 
-        let context = self.project.contexts.get(self.image_of(mount));
-        context.is_some_and(|context| context.copies_to(&path.real, Path::new(&mount.target)))
+        let is_skipped = |dir: &Path| skipped.contains(dir) || withheld.contains(dir);
+        let foreign = find_all(real, &is_skipped, &is_foreign);
+
+        withheld.extend(foreign);
+        Ok(withheld)
     }
 
     /// Mounts a named volume in place of `path`. `all` has every mounted path of the project.
@@ -139,11 +160,9 @@ impl Replacer<'_> {
             self.replace(mount, Some(replacement));
         }
 
-        let text = match path.deployed {
-            Deployed::Nothing | Deployed::Content => {
-                format!("data, kept in the volume {volume}, which starts without the local files")
-            }
-            _ => format!("data, kept in the volume {volume}"),
+        let text = match path.local {
+            Local::Missing | Local::Empty => format!("data, kept in the volume {volume}"),
+            _ => format!("data, kept in the volume {volume}; the local files are not sent"),
         };
         self.add_line(&path.relative, &text);
         Ok(())
@@ -171,6 +190,6 @@ fn has_no_files(files: &ContentFiles) -> bool {
         return false;
     };
 
-    let mut entries = entries.iter();
-    entries.all(|entry| is_placeholder(entry) || root.join(entry).is_dir())
+    let mut paths = entries.iter().map(|entry| root.join(entry));
+    paths.all(|path| is_placeholder(&path) || path.is_dir())
 }
