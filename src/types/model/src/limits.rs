@@ -151,7 +151,7 @@ pub const MAX_ROUTES_PER_SERVICE: usize = 1_024;
 pub const MAX_ROUTE_TARGETS: usize = 16;
 /// The most networks in a route's `allow`, or in that of a maintenance.
 pub const MAX_ROUTE_NETWORKS: usize = 256;
-/// The most `header` options of a route.
+/// The most `header` options of a route, and the most `auth-header` options.
 pub const MAX_ROUTE_HEADERS: usize = 32;
 /// The longest message of a maintenance.
 pub const MAX_MAINTENANCE_MESSAGE_BYTES: usize = 4 * 1024;

@@ -22,7 +22,8 @@ impl TaskMachine {
                 was_signalled,
                 ..
             }) => {
-                let failure = self.exit_failure(*code, error, *was_signalled);
+                let error = self.without_sealed_values(error);
+                let failure = self.exit_failure(*code, &error, *was_signalled);
                 self.handle_exit(*code, failure, ctx);
             }
             Some(ContainerState::Running {

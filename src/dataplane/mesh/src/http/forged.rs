@@ -82,3 +82,16 @@ pub fn remove_identity(headers: &mut HeaderMap) {
         headers.remove(name);
     }
 }
+
+/// Removes the header `name`, with any separators.
+pub fn remove_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    let is_spelling = |other: &&HeaderName| {
+        let words = other.as_str().split(is_separator);
+        words.eq(name.as_str().split(is_separator))
+    };
+
+    let spellings = Vec::from_iter(headers.keys().filter(is_spelling).cloned());
+    for spelling in spellings {
+        headers.remove(spelling);
+    }
+}

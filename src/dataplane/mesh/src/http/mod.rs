@@ -57,7 +57,7 @@ pub use budget::{NodeBudget, PortBudget};
 pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
 pub use compressed::{Coding, compress_body};
-pub use forged::{is_identity_header, remove_forged, remove_identity};
+pub use forged::{is_identity_header, remove_forged, remove_identity, remove_spellings};
 pub use headers::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use metered::Download;
 pub use pool::{ClientLeases, Pool, TUNNEL_WINDOW_BYTES};

@@ -308,6 +308,7 @@ fn approve_sessions(request: Request<Incoming>) -> Response<String> {
     {
         let response = response
             .header("remote-user", "ann")
+            .header("authorization", "Bearer ann")
             .header("x-other", "private");
         return response
             .header("set-cookie", "session=2")
@@ -326,6 +327,32 @@ fn approve_sessions(request: Request<Incoming>) -> Response<String> {
         .header("location", "/login")
         .body(text)
         .unwrap()
+}
+
+#[tokio::test]
+async fn auth_header_comes_only_from_the_approval() {
+    let app = server("app").await;
+    let sso = serve(approve_sessions).await;
+    let rules = "forward-auth=sso:9/,auth-header=Authorization,auth-header=X-Tenant";
+    let edge = Edge::start(&[rules], app.port, &[sso]).await;
+
+    let own = [
+        "authorization",
+        "x-tenant",
+        "x_tenant",
+        "proxy-authorization",
+    ];
+    let mut headers = Vec::from_iter(own.map(|name| (name, "of-client")));
+    let described = edge.get("/", &headers).await.text;
+    assert!(described.contains(r#""proxy-authorization": "of-client""#));
+
+    headers.push(("cookie", "session=1"));
+    let received = edge.get("/", &headers).await.text;
+    assert!(
+        received.contains("authorization: Bearer ann\n"),
+        "{received}"
+    );
+    assert!(!received.contains("of-client"), "{received}");
 }
 
 #[tokio::test]
@@ -350,6 +377,8 @@ async fn forward_auth_decides_and_alone_names_the_user() {
         "x-forwarded-host",
         "x-forwarded-method",
         "x-original-url",
+        "x-real-ip",
+        "forwarded",
     ];
     let all = [&headers[..], &described.map(|name| (name, "forged"))].concat();
     let refused = edge.get("//app/a?b=c", &all).await;
@@ -364,6 +393,7 @@ async fn forward_auth_decides_and_alone_names_the_user() {
         r#""x-forwarded-host": "shop""#,
         r#""x-forwarded-method": "GET""#,
         r#""x-forwarded-proto": "http""#,
+        r#""x-real-ip": "127.0.0.1""#,
     ] {
         assert!(
             refused.text.contains(part),

@@ -52,6 +52,8 @@ pub struct ActiveRules {
     pub users: Option<Arc<UserList>>,
     /// The path of `forward-auth`.
     pub auth_uri: Option<Uri>,
+    /// The values of `auth-header`.
+    pub auth_headers: Vec<HeaderName>,
     /// The content of `error-page`, if this node has it.
     pub error_page: Option<Bytes>,
     /// The values of `header`.
@@ -86,6 +88,7 @@ impl ActiveRules {
                 .forward_auth
                 .as_ref()
                 .and_then(|it| it.path.parse().ok()),
+            auth_headers: Vec::from_iter(rules.auth_headers.iter().flat_map(HeaderName::try_from)),
             error_page: page.map(|content| Bytes::from_owner(content.0.clone())),
             headers,
         }

@@ -7,15 +7,15 @@ use super::RouteDestination;
 use crate::http::layers::Destination;
 use crate::http::{
     Exchange, FORWARDED_FOR, FORWARDED_HOST, ProxyError, ReplicaResponse, Service,
-    is_identity_header, proxy_response, remove_identity,
+    is_identity_header, proxy_response, remove_identity, remove_spellings,
 };
 use crate::https::request::EdgeRequest;
 use crate::routing::RoutingState;
 use crate::view::Guard;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, SET_COOKIE, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue,
+    PROXY_AUTHORIZATION, SET_COOKIE, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
@@ -26,15 +26,17 @@ use tokio::time::timeout;
 
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
-/// The auth service gets no body and no upgrade. It could take the last three, which nginx sends,
-/// for a description of the request.
-static OMITTED_HEADERS: [HeaderName; 9] = [
+const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// The auth service gets no body and no upgrade. It could take the last four, which other proxies
+/// send, for a description of the request.
+static OMITTED_HEADERS: [HeaderName; 10] = [
     CONNECTION,
     CONTENT_LENGTH,
     EXPECT,
     TE,
     TRANSFER_ENCODING,
     UPGRADE,
+    FORWARDED,
     HeaderName::from_static("x-original-method"),
     HeaderName::from_static("x-original-uri"),
     HeaderName::from_static("x-original-url"),
@@ -103,8 +105,14 @@ async fn decide(
         other => return Decision::Refused(Box::new(other)),
     };
 
+    // These credentials are for the auth service, and may be valid for all of its sites.
+    exchange.head.headers.remove(PROXY_AUTHORIZATION);
+
     let headers = approval.response.headers();
-    copy_identity(headers, &mut exchange.head.headers);
+    let further = request
+        .route()
+        .map_or(&[][..], |route| &route.rules.auth_headers);
+    copy_identity(headers, &mut exchange.head.headers, further);
     let cookies = headers.get_all(SET_COOKIE).iter().cloned().collect();
 
     if let Ok(response) = proxy_response(exchange, approval, None) {
@@ -187,15 +195,22 @@ fn describe(request: &EdgeRequest, original: &Parts) -> Option<Parts> {
     headers.insert(FORWARDED_HOST, host);
     headers.insert(FORWARDED_URI, uri.try_into().ok()?);
     headers.insert(FORWARDED_METHOD, original.method.as_str().parse().ok()?);
-    headers.insert(
-        FORWARDED_FOR,
-        request.client_ip.to_string().try_into().ok()?,
-    );
+
+    let client_ip = HeaderValue::try_from(request.client_ip.to_string()).ok()?;
+    headers.insert(FORWARDED_FOR, client_ip.clone());
+    headers.insert(REAL_IP, client_ip);
     Some(head)
 }
 
-fn copy_identity(from: &HeaderMap, to: &mut HeaderMap) {
-    for name in from.keys().filter(|name| is_identity_header(name)) {
+/// Copies the identity headers and the `further` ones from an approval. The client's own `further`
+/// headers are removed even if the approval has none.
+fn copy_identity(from: &HeaderMap, to: &mut HeaderMap, further: &[HeaderName]) {
+    for name in further {
+        remove_spellings(to, name);
+    }
+
+    let is_copied = |name: &&HeaderName| is_identity_header(name) || further.contains(name);
+    for name in from.keys().filter(is_copied) {
         to.remove(name);
         for value in from.get_all(name) {
             to.append(name, value.clone());

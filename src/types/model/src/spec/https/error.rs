@@ -59,6 +59,9 @@ pub enum RouteError {
     /// This option is combined with `tls=off`.
     #[error("{0} requires HTTPS, so it cannot be used with tls=off: remove one of them")]
     RequiresTls(&'static str),
+    /// The route has `auth-header` without an auth service.
+    #[error("auth-header needs forward-auth: add forward-auth=SERVICE:PORT/PATH, or remove it")]
+    MissingAuthService,
     /// The label's key has no valid name.
     #[error(
         "expected {ROUTE_LABEL_PREFIX}NAME, where the name has 1 to {MAX_NAME_BYTES} ASCII \

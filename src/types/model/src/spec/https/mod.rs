@@ -81,7 +81,7 @@ const PROXY_OPTIONS: [&str; 7] = [
 ];
 
 /// The options of [`RouteRules`]. They need a target too.
-const RULE_OPTIONS: [&str; 7] = [
+const RULE_OPTIONS: [&str; 8] = [
     // An address or a network. Other clients get 403. It can be repeated.
     "allow",
     // The requests of each client in a second, a minute or an hour, such as `5/m`. Further ones get
@@ -91,6 +91,9 @@ const RULE_OPTIONS: [&str; 7] = [
     "basic-auth",
     // `SERVICE:PORT/PATH` of a service that must approve each request.
     "forward-auth",
+    // A further header that the application gets from that approval, and never from the client,
+    // such as `Authorization`. It can be repeated.
+    "auth-header",
     // A config with the HTML for the proxy's own 502, 503 and 504.
     "error-page",
     // With `true`, text is compressed with zstd or gzip. Default: `false`.

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 /// The options that may occur several times.
-const REPEATABLE_OPTIONS: [&str; 2] = ["allow", "header"];
+const REPEATABLE_OPTIONS: [&str; 3] = ["allow", "auth-header", "header"];
 
 /// The keys and values of a route's options, in their order. Every key is known.
 pub(super) struct Options<'a>(Vec<(&'a str, Cow<'a, str>)>);

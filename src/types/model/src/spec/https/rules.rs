@@ -43,6 +43,8 @@ pub struct RouteRules {
     pub basic_auth: Option<String>,
     /// The service that must approve each request.
     pub forward_auth: Option<AuthService>,
+    /// The further headers that the application gets from that service, as they were written.
+    pub auth_headers: Vec<String>,
     /// The rate of each client's requests.
     pub rate_limit: Option<RateLimit>,
     /// If true, suitable responses are compressed.
@@ -123,6 +125,10 @@ impl RouteRules {
                 .get("forward-auth")
                 .map(AuthService::parse)
                 .transpose()?,
+            auth_headers: options
+                .all("auth-header")
+                .map(parse_auth_header)
+                .collect::<Result<_, _>>()?,
             rate_limit: options
                 .get("rate-limit")
                 .map(RateLimit::parse)
@@ -140,6 +146,12 @@ impl RouteRules {
         }
         if rules.headers.len() > MAX_ROUTE_HEADERS {
             return Err(RouteError::TooMany("header", MAX_ROUTE_HEADERS));
+        }
+        if rules.auth_headers.len() > MAX_ROUTE_HEADERS {
+            return Err(RouteError::TooMany("auth-header", MAX_ROUTE_HEADERS));
+        }
+        if rules.forward_auth.is_none() && !rules.auth_headers.is_empty() {
+            return Err(RouteError::MissingAuthService);
         }
         Ok(rules)
     }
@@ -215,6 +227,9 @@ impl RouteRules {
                 .iter()
                 .map(|it| ("forward-auth", it.to_string())),
         );
+        for name in &self.auth_headers {
+            options.push(("auth-header", name.clone()));
+        }
         options.extend(self.error_page.clone().map(|it| ("error-page", it)));
 
         if self.compress {
@@ -237,6 +252,21 @@ fn is_name(text: &str) -> bool {
 fn parse_name(key: &'static str, text: &str) -> Result<String, RouteError> {
     if !is_name(text) {
         return Err(RouteError::ExpectedName(key));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses the value of `auth-header`.
+fn parse_auth_header(text: &str) -> Result<String, RouteError> {
+    if !is_name(text) {
+        let reason = "expected the name of one header, such as Authorization";
+        return Err(invalid("auth-header", text, reason));
+    }
+
+    let name = text.to_ascii_lowercase();
+    if name == "host" || RESERVED_HEADERS.contains(&name.as_str()) {
+        let reason = "the proxy sets this header itself";
+        return Err(invalid("auth-header", text, reason));
     }
     Ok(text.to_owned())
 }

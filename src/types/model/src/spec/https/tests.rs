@@ -229,7 +229,8 @@ proptest! {
 #[test]
 fn rules_survive_formatting_in_every_way_of_quoting() {
     let expected = "host=a.test,target=1,allow=10.0.0.0/8,allow=2001:db8::1/128,rate-limit=5/m,\
-                    basic-auth=users,forward-auth=sso:9/,error-page=sorry,compress=true,\
+                    basic-auth=users,forward-auth=sso:9/,auth-header=X-A,auth-header=X-B,\
+                    error-page=sorry,compress=true,\
                     header=\"Clear: \"\"a\"\", b=c\",header=Alt-Svc: h3=\":443\"";
 
     for header in [
@@ -239,7 +240,7 @@ fn rules_survive_formatting_in_every_way_of_quoting() {
         let text = format!(
             "host=a.test, target=1, compress=true, {header},header=Alt-Svc: h3=\":443\", \
              allow=10.1.2.3/8,\n allow=2001:db8::1, rate-limit=5/m, basic-auth=users, \
-             forward-auth=sso:9, error-page=sorry,"
+             forward-auth=sso:9, auth-header=X-A, error-page=sorry, auth-header=X-B,"
         );
         let route = Route::parse(&text).unwrap();
 
@@ -259,6 +260,12 @@ fn invalid_rule_names_its_cause() {
         ("basic-auth=ann:hunter2", "takes the name"),
         ("basic-auth=a,basic-auth=b", "basic-auth"),
         ("forward-auth=http://sso:9/", "without a scheme"),
+        ("auth-header=X-A", "needs forward-auth"),
+        (
+            "forward-auth=sso:9,auth-header=X-A: 1",
+            "name of one header",
+        ),
+        ("forward-auth=sso:9,auth-header=Host", "sets this header"),
         ("compress=gzip", "true or false"),
         ("header=A", "NAME: VALUE"),
         ("header=A: 1\r\nB: 2", "on one line"),

@@ -85,6 +85,9 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
     if protects_image_files(&revision.spec_json) {
         return Feature::LATEST;
     }
+    if has_auth_headers(&revision.spec_json) {
+        return Feature::LATEST;
+    }
     if has_route_rules(&revision.spec_json) {
         return Feature {
             name: "a rule of a route",
@@ -114,6 +117,16 @@ fn protects_image_files(spec_json: &str) -> bool {
     };
     let mut mounts = spec.task.container.mounts.iter();
     mounts.any(spec::Mount::protects_image_files)
+}
+
+/// Returns true if a route has `auth-header`, which the previous release cannot parse.
+fn has_auth_headers(spec_json: &str) -> bool {
+    if !spec_json.contains("auth-header") {
+        return false;
+    }
+
+    let has_option = |route: &Route| !route.rules.auth_headers.is_empty();
+    spec::parse(spec_json).is_ok_and(|spec| spec.routes.iter().any(has_option))
 }
 
 /// Returns true if an older agent cannot parse a route of the spec.
