@@ -5,7 +5,7 @@ use super::{NodeStats, StatsRequest, StatsResponse};
 use crate::fan_out::request_all;
 use crate::{Selection, SnapshotScope};
 use futures_util::future::join_all;
-use peer_api_types::{ServiceStats, StackStats};
+use peer_api_types::{ServiceStats, StackStats, UnreachableNode};
 use peer_core::io::RequestError;
 use peer_core::view::RunningContainer;
 use peer_engine::AnyEngine;
@@ -56,14 +56,10 @@ impl NodeStats {
 
         let send = |node, addr| self.fetch(node, addr, StatsRequest::Services);
         let responses = request_all(snapshot.nodes, send).await;
-        for (_, response) in responses.received {
-            let StatsResponse::Services(usages) = response else {
-                continue;
-            };
-            for usage in usages {
-                if let Some(total) = totals.get_mut(&usage.service) {
-                    total.add(&usage.stats);
-                }
+        let mut unreachable = responses.unreachable;
+        for (hostname, response) in responses.received {
+            if let StatsResponse::Services(usages) = response {
+                unreachable.extend(add_node(&mut totals, hostname, &usages));
             }
         }
 
@@ -71,7 +67,7 @@ impl NodeStats {
         services.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(StackStats {
             services,
-            unreachable: responses.unreachable,
+            unreachable,
         })
     }
 
@@ -88,6 +84,31 @@ impl NodeStats {
 
         measure(&self.recorder, &containers).await
     }
+}
+
+/// Adds a node's `usages` to the services in `totals`. Returns the node if it lacks their figures.
+fn add_node(
+    totals: &mut BTreeMap<PublicId, ServiceStats>,
+    hostname: String,
+    usages: &[ServiceUsage],
+) -> Option<UnreachableNode> {
+    let mut unmeasured = Vec::new();
+    for usage in usages {
+        let Some(total) = totals.get_mut(&usage.service) else {
+            continue;
+        };
+
+        total.add(&usage.stats);
+        if usage.stats.memory.is_none() || usage.stats.millicores.is_none() {
+            unmeasured.push(total.name.clone());
+        }
+    }
+
+    if unmeasured.is_empty() {
+        return None;
+    }
+    let reason = format!("its engine reported no usage of {}", unmeasured.join(", "));
+    Some(UnreachableNode { hostname, reason })
 }
 
 /// The counters of a container at one instant.
@@ -180,5 +201,34 @@ fn task_stats(
         max_memory_permille: memory
             .zip(memory_limit)
             .map(|(used, limit)| used.saturating_mul(1_000) / limit),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_figures_of_the_stack_is_reported() {
+        let usage = |id, figure| ServiceUsage {
+            service: PublicId::from_u128(id),
+            stats: ServiceStats {
+                tasks: 1,
+                millicores: figure,
+                memory: figure,
+                ..ServiceStats::default()
+            },
+        };
+        let web = ServiceStats {
+            name: "web".to_owned(),
+            ..ServiceStats::default()
+        };
+        let mut totals = BTreeMap::from([(PublicId::from_u128(1), web)]);
+
+        let usages = [usage(1, Some(7)), usage(2, None)];
+        assert!(add_node(&mut totals, "node1".to_owned(), &usages).is_none());
+
+        let failed = add_node(&mut totals, "node2".to_owned(), &[usage(1, None)]).unwrap();
+        assert_eq!(failed.reason, "its engine reported no usage of web");
     }
 }
