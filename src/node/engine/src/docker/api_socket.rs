@@ -13,17 +13,22 @@
 //! connections are not relayed, but handed to the API as [`TaskConnection`]s. Its file has another
 //! name, so a restarted agent restores it with the same permissions.
 //!
+//! `ro` on a directory does not restrict the sockets in it, so `covers` mounts the read-only socket
+//! over them.
+//!
 //! A socket file cannot be bound twice. A restarted agent therefore creates new files, and mounts
 //! them in the running containers (see [`super::remount`]).
 
+mod covers;
 mod listener;
 mod mounts;
 
 use super::remount::replace_mounts;
 use super::{DockerEngine, lock, refused};
 use bollard::models::{ContainerCreateBody, Mount};
+use covers::Covers;
 use listener::{bind, relay, send_to_api};
-use mounts::{check_no_mount_contains, is_mounted_read_only, sources_naming};
+use mounts::{check_no_mount_contains, is_reached_read_only, sources_naming};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError,
@@ -135,8 +140,13 @@ impl DockerEngine {
         let access = self.socket_access(plan, mounts, agent_socket).await?;
         let is_read_only = access == DockerSocket::ReadOnly;
         let sockets = self.redirected_sockets(access, agent_socket);
+        let covers = if is_read_only {
+            Covers::find(mounts, &sockets)
+        } else {
+            Covers::default()
+        };
         let sources = sources_naming(mounts, &sockets).await;
-        if sources.is_empty() {
+        if sources.is_empty() && covers.is_empty() {
             return Ok(());
         }
 
@@ -180,6 +190,7 @@ impl DockerEngine {
         for source in sources {
             *source = path.display().to_string();
         }
+        covers.add_to(mounts, &path);
         Ok(())
     }
 
@@ -196,7 +207,7 @@ impl DockerEngine {
         let from_label = plan.spec.container.docker_socket;
         if from_label == DockerSocket::ReadOnly {
             check_no_mount_contains(mounts, &all_sockets).await?;
-        } else if is_mounted_read_only(mounts, &all_sockets).await {
+        } else if is_reached_read_only(mounts, &all_sockets).await {
             return Ok(DockerSocket::ReadOnly);
         }
         Ok(from_label)

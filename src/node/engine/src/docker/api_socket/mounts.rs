@@ -27,22 +27,29 @@ pub(super) async fn check_no_mount_contains(
     Ok(())
 }
 
-/// Returns true if `mounts` include one of `sockets`, and every such mount is read-only. The kernel
-/// ignores that option for a socket.
-pub(super) async fn is_mounted_read_only(mounts: &[Mount], sockets: &[&Path]) -> bool {
-    let mut is_mounted = false;
+/// Returns true if `mounts` reach one of `sockets`, and do so only with `ro`. The kernel ignores that
+/// option for a socket. A mount of the socket itself takes precedence over one of its directory.
+pub(super) async fn is_reached_read_only(mounts: &[Mount], sockets: &[&Path]) -> bool {
+    let mut direct = Vec::new();
+    let mut directories = Vec::new();
     for mount in mounts {
-        if mount.typ == Some(MountType::BIND)
-            && let Some(source) = &mount.source
-            && is_one_of(Path::new(source), sockets).await
-        {
-            if mount.read_only != Some(true) {
-                return false;
-            }
-            is_mounted = true;
+        let (Some(MountType::BIND), Some(source)) = (mount.typ, &mount.source) else {
+            continue;
+        };
+
+        if is_one_of(Path::new(source), sockets).await {
+            direct.push(mount);
+        } else if contains_one_of(Path::new(source), sockets).await {
+            directories.push(mount);
         }
     }
-    is_mounted
+
+    let deciding = if direct.is_empty() {
+        directories
+    } else {
+        direct
+    };
+    !deciding.is_empty() && deciding.iter().all(|mount| mount.read_only == Some(true))
 }
 
 /// Returns the sources of the bind mounts that name one of `sockets`.
