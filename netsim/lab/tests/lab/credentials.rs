@@ -155,6 +155,10 @@ fn core_staging_credential_works_and_reaches_neither_production_nor_a_node() {
         ended.contains("status") && !ended.contains("status 124"),
         "{ended}"
     );
+    let processes = company
+        .0
+        .run(1, "for id in $(docker ps -q); do docker top $id; done");
+    assert!(!processes.contains("sleep 100"), "{processes}");
 
     company.0.tear_down();
 }

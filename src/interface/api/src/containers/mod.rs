@@ -2,7 +2,8 @@
 //! and `inspect`.
 //!
 //! `resolve` finds the task that a reference means, `audit` records the access, and `proxy` sends
-//! the request to the task's node. `forward` has the routes of `peer port-forward`.
+//! the request to the task's node. `marker` ties an exec to its client. `forward` has the routes of
+//! `peer port-forward`.
 //!
 //! Invariants:
 //!
@@ -20,6 +21,7 @@
 mod audit;
 pub(crate) mod forward;
 mod limits;
+mod marker;
 mod network_ids;
 mod proxy;
 mod resolve;
@@ -37,7 +39,7 @@ use peer_model::ids::NodeId;
 use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
 use peer_operations::agent_handle::{current_limits, relaying_worker};
-use peer_operations::containers::route::Route;
+use peer_operations::containers::route::{Operation, Route};
 use peer_operations::containers::{InspectedContainer, inspect};
 use peer_operations::engine_proxy::FetchError;
 use proxy::proxy_to_node;
@@ -92,6 +94,7 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request)
     if !caller.is_some_and(|caller| caller.reaches_tasks()) || api.agent.is_worker() {
         return Dispatched::Local(request);
     }
+    let certificate = caller.and_then(|caller| caller.certificate.clone());
     let Some(route) = Route::parse(request.method().as_str(), segments) else {
         return Dispatched::Local(request);
     };
@@ -104,6 +107,13 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request)
     let is_restricted = current_limits().is_some();
     if is_restricted
         && let Err(error) = limits::restrict_request(route.operation, &mut request).await
+    {
+        return Dispatched::Response(Err(error));
+    }
+
+    if route.operation == Operation::CreateExec
+        && let Some(client) = certificate
+        && let Err(error) = marker::add(&client.name, &mut request).await
     {
         return Dispatched::Response(Err(error));
     }

@@ -58,7 +58,7 @@ pub enum CertCommand {
         after_help = "Examples:\n  peer cert ls\n  peer cert ls --format '{{.Name}} {{.Status}}'"
     )]
     Ls(LsArgs),
-    /// Revoke all current certificates of a client on all nodes
+    /// Revoke all current certificates of a client, and end the processes of its execs
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(RevokeArgs),
 }
@@ -146,10 +146,6 @@ async fn revoke(name: &str, client: &Client, console: &mut Console) -> Result<()
     };
 
     console.print_warnings(&response.warnings);
-    console.note(&format!(
-        "A process that {name} has started in a task runs until it ends, or until `peer service update \
-         --force SERVICE`. List them with: peer audit --filter client={name}"
-    ));
     console.line(name)
 }
 

@@ -2,7 +2,9 @@
 //!
 //! [`route`] lists the engine's routes that work across nodes, and `stream` carries such a request
 //! to the task's node. `forward_stream` does the same for the connections of `peer port-forward`.
+//! [`client_processes`] ends what a revoked client has started.
 
+pub mod client_processes;
 mod forward_copy;
 mod forward_stream;
 mod inspect;

@@ -11,7 +11,8 @@ use crate::{Api, wall_time};
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
 use peer_api_types::{
-    CertScope, ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warnings, WhoAmI,
+    CertScope, ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warning,
+    WarningCode, Warnings, WhoAmI,
 };
 use peer_core::io::Request as CoreRequest;
 use peer_identity::certs::{self, CertError};
@@ -20,6 +21,8 @@ use peer_model::trust::access::{
     ApiClient, ClientIdentity, Credential, UnsealedApiCa, is_valid_client_name,
 };
 use peer_model::trust::grant::Grant;
+use peer_operations::SnapshotScope;
+use peer_operations::containers::client_processes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -159,15 +162,28 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
     })
 }
 
-/// Revokes all existing certificates of a client. Certificates issued later are valid.
+/// Revokes all existing certificates of a client, and ends the processes that it has started in
+/// tasks. Certificates issued later are valid.
 pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     validate_name(name)?;
 
     let request = CoreRequest::RevokeClient {
         name: name.to_owned(),
     };
-    let receipt = api.agent.request(request).await?;
+    let nodes = api.agent.snapshot(SnapshotScope::NODES).await?.nodes;
+    let mut receipt = api.agent.request(request).await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
+
+    // The revocation has taken effect, so a node that fails here cannot fail the request.
+    for node in client_processes::end_on_nodes(&*api.deps.containers, nodes, name).await {
+        let message = format!(
+            "processes of {name} may still run on {} ({}): revoke it again once that is fixed",
+            node.hostname, node.reason
+        );
+        receipt
+            .warnings
+            .push(Warning::new(WarningCode::General, message));
+    }
 
     response::ok(&UpdateResponse {
         peer_revision: None,

@@ -5,20 +5,23 @@
 
 use super::EngineConnection;
 use crate::OperationError;
+use crate::containers::client_processes;
 use crate::containers::inspect::{InspectedContainer, RESPONSE_TIMEOUT, inspect};
 use crate::containers::route::Route;
 use crate::engine_proxy::{
-    ApiVersion, EngineProxy, FetchError, Request, Response, UpgradeTracker, body, path,
+    self, ApiVersion, EngineProxy, FetchError, Request, Response, UpgradeTracker, body, path,
 };
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::http::StatusCode;
+use hyper::http::{Method, StatusCode};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use peer_api_types::{ErrorBody, ErrorCode};
 use peer_model::engine::{ContainerOwner, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK};
 use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +39,14 @@ pub struct TaskEngine {
 struct InspectedExec {
     #[serde(rename = "ContainerID")]
     container: String,
+}
+
+/// An element of `GET /containers/json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedContainer {
+    id: String,
+    labels: Option<BTreeMap<String, String>>,
 }
 
 impl TaskEngine {
@@ -85,6 +96,15 @@ impl TaskEngine {
     async fn respond(&self, request: Request) -> Response {
         let segments = path::segments(request.uri());
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        if let (&Method::DELETE, [client_processes::PATH, client]) =
+            (request.method(), &segments[..])
+        {
+            return match self.end_processes(client).await {
+                Ok(()) => Response::default(),
+                Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+            };
+        }
+
         let Some(route) = Route::parse(request.method().as_str(), &segments) else {
             let message = "this route is not available to other nodes";
             return error_response(StatusCode::FORBIDDEN, message);
@@ -98,6 +118,28 @@ impl TaskEngine {
             };
             error_response(status, &error.to_string())
         })
+    }
+
+    /// Ends the processes that `client` has started in this node's tasks.
+    async fn end_processes(&self, client: &str) -> io::Result<()> {
+        let listing = engine_proxy::empty_request(Method::GET, "/containers/json");
+        let listed = self.engine.fetch_body(listing, RESPONSE_TIMEOUT).await;
+        let running: Vec<ListedContainer> =
+            serde_json::from_slice(&listed.map_err(io::Error::other)?)?;
+
+        let mut ids = Vec::new();
+        for ListedContainer { id, labels } in running {
+            let labels = labels.unwrap_or_default();
+            if self.has_own_labels(|key| labels.get(key).map(String::as_str)) {
+                ids.push(id);
+            }
+        }
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        let client = client.to_owned();
+        tokio::task::spawn_blocking(move || client_processes::end(&ids, &client)).await?
     }
 
     async fn forward(
@@ -151,9 +193,13 @@ impl TaskEngine {
         }
 
         let container: InspectedContainer = inspect(&self.engine, "containers", &id).await?;
-        Ok(container.label(LABEL_TASK).is_some()
-            && container.label(LABEL_CLUSTER) == Some(&self.owner.cluster.to_string())
-            && container.label(LABEL_NODE) == Some(&self.owner.node.to_string()))
+        Ok(self.has_own_labels(|key| container.label(key)))
+    }
+
+    fn has_own_labels<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
+        label(LABEL_TASK).is_some()
+            && label(LABEL_CLUSTER) == Some(&self.owner.cluster.to_string())
+            && label(LABEL_NODE) == Some(&self.owner.node.to_string())
     }
 }
 
