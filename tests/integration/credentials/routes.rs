@@ -85,6 +85,8 @@ const RULES: [(ClientRole, &str); 4] = [
          POST /networks/x/disconnect, HEAD /networks/x, POST /networks/x, PUT /networks/x,
          GET /events/x, HEAD /events/x, POST /events/x, PUT /events/x, DELETE /events/x,
          POST /containers/create, POST /containers/x/start, DELETE /volumes/x, GET /distribution/x,
+         POST /volumes/prune, DELETE /containers/x, POST /images/prune, DELETE /images/x/x,
+         GET /peer/nodes/x/anonymous-volumes, POST /peer/nodes/x/anonymous-volumes/x,
          HEAD /distribution/x, POST /distribution/x, PUT /distribution/x, DELETE /distribution/x",
     ),
 ];

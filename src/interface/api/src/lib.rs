@@ -4,7 +4,7 @@
 //! a request to the core (the agent's state machine), and render the result with the types of
 //! `peer-api-types`. Requests without a handler are forwarded to the local Docker Engine, so this
 //! API is a superset of Docker's. A forwarded request or its response changes only where it refers
-//! to a cluster network.
+//! to a cluster network, or would delete the cluster's data.
 //!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
 //!   [`relay`]. `mode_switch` selects its `standby` or `router`, depending on whether the node is a

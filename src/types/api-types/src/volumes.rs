@@ -1,6 +1,7 @@
 //! The volumes of the cluster's services: `/peer/volumes`.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 use crate::serde_support::{null_as_default, string_enum};
 use crate::{BackupSnapshot, ErrorBody};
@@ -181,4 +182,27 @@ string_enum! {
         /// No node is suitable, or the selected one is unavailable or cannot get a copy.
         Missing = "missing",
     }
+}
+
+/// The response of `GET /peer/nodes/ID/anonymous-volumes`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AnonymousVolumes {
+    /// The writable volumes with a random name in the running tasks of Swarm on the node.
+    pub of_swarm: Vec<SwarmVolume>,
+    /// The engine's name of each volume for which the cluster has another name, by that name.
+    pub engine_names: BTreeMap<String, String>,
+}
+
+/// A volume with a random name in a task of Swarm.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmVolume {
+    /// The ID of the task in Swarm.
+    #[serde(rename = "TaskID")]
+    pub task_id: String,
+    /// The path in the container.
+    pub path: String,
+    /// The name in the engine.
+    pub name: String,
 }

@@ -429,7 +429,7 @@ fn leave_unused_volume(cluster: &Cluster, name: &str) {
 }
 
 #[test]
-fn removed_volume_is_missing_unless_removed_through_the_agent() {
+fn removed_volume_is_missing_and_the_agent_does_not_remove_it() {
     let cluster = Cluster::own(1);
 
     leave_unused_volume(&cluster, "deleted");
@@ -437,21 +437,24 @@ fn removed_volume_is_missing_unless_removed_through_the_agent() {
     cluster.run(1, &format!("rm -r {directory}"));
     wait_for_text(&cluster, "status", "the volume's directory was deleted");
 
-    // Only a removal by name through the agent releases the binding.
     let docker = format!("docker -H unix://{}", cluster.lab.socket(1).display());
     leave_unused_volume(&cluster, "pruned");
-    cluster.run(1, &format!("{docker} volume rm deleted"));
+    let refusal = cluster.run(1, &format!("! {docker} volume rm pruned 2>&1"));
+    assert!(refusal.contains("peer volume rm pruned"), "{refusal}");
 
     // Since Docker 23, only `--all` prunes named volumes. Older engines reject that flag.
-    let prune = format!("{docker} volume prune -f");
-    cluster.run(1, &format!("{prune} --all || {prune}"));
+    let prune =
+        |docker: &str| format!("{docker} volume prune -f --all || {docker} volume prune -f");
+    cluster.run(1, "docker volume create unrelated");
+    cluster.run(1, &prune(&docker));
+    assert_eq!(cluster.run(1, "docker volume ls -q"), "deleted\npruned\n");
+
+    cluster.run(1, &prune("docker"));
     wait_for_text(
         &cluster,
         "status",
         "volume pruned: on node1, the data is missing",
     );
-    assert!(!cluster.run(1, "peer volume ls").contains("deleted"));
-    leave_unused_volume(&cluster, "deleted");
 
     cluster.tear_down();
 }

@@ -3,8 +3,8 @@
 //! Requests that create, start or describe a container may refer to cluster networks, which the
 //! engine knows under other ids.
 
+use crate::handlers::images;
 use crate::handlers::networks::{attach, standalone};
-use crate::handlers::{images, volumes};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, passthrough, request};
 use axum::extract::Request;
@@ -54,19 +54,6 @@ pub async fn start_container(
     attach::start_container(api, engine, reference, request).await
 }
 
-/// Handles `DELETE /volumes/{name}`.
-pub async fn remove_volume(
-    api: &Api,
-    segments: &[&str],
-    name: &str,
-    request: Request,
-) -> ApiResult {
-    match &api.engine {
-        Some(engine) => volumes::remove_from_engine(api, engine, name, request).await,
-        None => without_engine(api, segments, request).await,
-    }
-}
-
 /// Handles `GET /distribution/{name}/json`. The agent describes an image that was pushed to the
 /// cluster, and the engine looks up any other.
 pub async fn look_up_image(api: &Api, segments: &[&str], request: Request) -> ApiResult {
@@ -90,7 +77,7 @@ pub async fn look_up_image(api: &Api, segments: &[&str], request: Request) -> Ap
 }
 
 /// Responds in place of the engine that this node lacks.
-async fn without_engine(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+pub(super) async fn without_engine(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let method = request.method().clone();
     request::discard(request.into_body()).await;
 

@@ -5,6 +5,7 @@ pub mod alerts;
 pub mod audit;
 pub mod backups;
 pub mod canary;
+pub mod cleanup;
 pub mod cluster;
 pub mod cluster_backup;
 pub mod crashes;

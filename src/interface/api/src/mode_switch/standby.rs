@@ -81,7 +81,10 @@ async fn respond(switch: &ModeSwitch, request: Request) -> Response {
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
-    let action = routes::find(method.as_str(), &segments).standby;
+    let action = match routes::find(method.as_str(), &segments).standby {
+        Standby::ForwardUnlessLocked if !switch.is_locked() => Standby::Forward,
+        action => action,
+    };
     let result = match (action, &switch.engine) {
         // The engine's response keeps its own server headers.
         (Standby::Forward, Some(engine)) => {

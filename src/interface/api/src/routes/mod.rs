@@ -156,6 +156,9 @@ pub(crate) enum Standby {
     Refuse,
     /// Passes the request to the engine unchanged.
     Forward,
+    /// Like [`Self::Forward`], but a locked node refuses, because it cannot read which of the
+    /// engine's data belongs to its cluster.
+    ForwardUnlessLocked,
     /// Responds to the ping with the node's state.
     Ping,
     /// Reports the versions.

@@ -18,9 +18,9 @@ use crate::handlers::networks::{cluster_network, standalone};
 use crate::handlers::services::{history, rebalance};
 use crate::handlers::trust::{autolock, clients, identity, tokens};
 use crate::handlers::{
-    alerts, audit, backups, canary, cluster, cluster_backup, crashes, dashboard, doctor, engine,
-    events, https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings,
-    stacks, swarm, system, tasks, volumes,
+    alerts, audit, backups, canary, cleanup, cluster, cluster_backup, crashes, dashboard, doctor,
+    engine, events, https, images, jobs, logs, networks, nodes, ports, queue, secrets, services,
+    settings, stacks, swarm, system, tasks, volumes,
 };
 use peer_model::networks::INGRESS_NETWORK;
 use peer_model::secrets::ObjectKind;
@@ -346,6 +346,10 @@ routes! {
         => Raw(|api, request| volumes::import(api, name, request));
     ("GET", ["peer", "nodes", id, "volume-moves"]): Admin, Read, Cluster
         => Parsed(|api, _| volumes::plan_drain(api, id));
+    ("GET", ["peer", "nodes", id, "anonymous-volumes"]): Admin, Local, Cluster
+        => Parsed(|api, _| volumes::anonymous::list(api, id));
+    ("POST", ["peer", "nodes", id, "anonymous-volumes", name]): Admin, Local, Cluster
+        => Parsed(|api, call| volumes::anonymous::adopt(api, id, name, call));
 
     // Backups
     ("POST", ["peer", "backup"]): Admin, Local, Cluster
@@ -468,8 +472,16 @@ routes! {
         => Engine(|api, request| engine::start_container(api, path, container, request));
     ("GET", path @ ["images", "json"]): Read(Unlimited), Local, ThisNode, standby Forward
         => Engine(|api, request| engine::forward(api, path, request));
-    ("DELETE", path @ ["volumes", name]): Admin, Local, ThisNode, standby Forward
-        => Engine(|api, request| engine::remove_volume(api, path, name, request));
+    ("POST", path @ ["volumes", "prune"]): Admin, Local, ThisNode, standby ForwardUnlessLocked
+        => Engine(|api, request| cleanup::volumes::prune(api, path, request));
+    ("DELETE", path @ ["volumes", name]): Admin, Local, ThisNode, standby ForwardUnlessLocked
+        => Engine(|api, request| cleanup::volumes::remove(api, path, name, request));
+    ("DELETE", path @ ["containers", id]): Admin, Local, ThisNode, standby ForwardUnlessLocked
+        => Engine(|api, request| cleanup::volumes::remove_container(api, path, id, request));
+    ("POST", path @ ["images", "prune"]): Admin, Local, ThisNode, standby ForwardUnlessLocked
+        => Engine(|api, request| cleanup::images::prune(api, path, request));
+    ("DELETE", path @ ["images", _, ..]): Admin, Local, ThisNode, standby ForwardUnlessLocked
+        => Engine(|api, request| cleanup::images::remove(api, path, request));
     ("GET", path @ ["distribution", _, .., "json"]): Deploy(Pattern), Read, Registry, standby Forward
         => Engine(|api, request| engine::look_up_image(api, path, request));
     ("GET", path @ ["distribution", ..]): Admin, Read, Registry, standby Forward

@@ -1,17 +1,18 @@
 //! Client of Swarm or peer. Both serve the same API, so the migration drives them with one type.
 
 use super::lock::LOCK_CONFIG;
+use super::nodes::is_ready;
 use super::service::network_targets;
 use crate::client::{ApiError, Client, service_path};
 use crate::error::CliError;
 use crate::stack::with_filter;
 use peer_api_types::{
-    Network, Node, NodeSpec, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
-    percent_encode,
+    AnonymousVolumes, Network, Node, NodeSpec, Object, Scope, Service, ServiceSpec, SystemInfo,
+    Task, TaskState, percent_encode,
 };
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,8 @@ pub struct Inventory {
     pub networks: Vec<Network>,
     pub configs: Vec<Object>,
     pub secrets: Vec<Object>,
+    /// For peer, the report of each ready node by its id, or why it has none.
+    pub anonymous_volumes: BTreeMap<String, Result<AnonymousVolumes, CliError>>,
 }
 
 impl ClusterClient {
@@ -116,7 +119,7 @@ impl ClusterClient {
 
     /// Reads all objects.
     pub async fn inventory(&self) -> Result<Inventory, CliError> {
-        let nodes = self.get("/nodes").await?;
+        let nodes: Vec<Node> = self.get("/nodes").await?;
         let info: SystemInfo = self.get("/info").await?;
         let services = self.services().await?;
 
@@ -130,7 +133,15 @@ impl ClusterClient {
         // This config is the migration's own lock, and not an object to move.
         configs.retain(|config| config.name() != LOCK_CONFIG);
 
+        let mut anonymous_volumes = BTreeMap::new();
+        if self.engine_socket.is_none() {
+            for node in nodes.iter().filter(|node| is_ready(node)) {
+                anonymous_volumes.insert(node.id.clone(), self.anonymous_volumes(&node.id).await);
+            }
+        }
+
         Ok(Inventory {
+            anonymous_volumes,
             local_node: info.swarm.map(|swarm| swarm.node_id).unwrap_or_default(),
             nodes,
             services,
@@ -160,6 +171,19 @@ impl ClusterClient {
             }
         }
 
+        Ok(())
+    }
+
+    /// Returns the anonymous volumes on one of peer's nodes.
+    pub async fn anonymous_volumes(&self, node: &str) -> Result<AnonymousVolumes, CliError> {
+        self.get(&format!("/peer/nodes/{node}/anonymous-volumes"))
+            .await
+    }
+
+    /// Lets `name` stand for the volume `engine_name` on one of peer's nodes.
+    pub async fn adopt(&self, node: &str, name: &str, engine_name: &str) -> Result<(), CliError> {
+        let path = format!("/peer/nodes/{node}/anonymous-volumes/{name}?from={engine_name}");
+        let _: IgnoredAny = self.client.post_empty(&path).await?;
         Ok(())
     }
 

@@ -26,7 +26,7 @@ pub use stopping::{
 };
 
 use super::Migration;
-use super::cluster_client::{ClusterClient, Deadline, last_error};
+use super::cluster_client::{ClusterClient, Deadline, is_running, last_error};
 use super::handover::{self, Owner, describe_pending_port};
 use super::journal::{self, Journal, Phase};
 use super::nodes::is_ready;
@@ -152,6 +152,12 @@ async fn check_data_nodes(swarm: &ClusterClient, service: &ServicePlan) -> Resul
     let tasks = swarm.tasks(&service.name).await?;
     let nodes: Vec<String> = running_replicas(&tasks).into_values().collect();
     if nodes != service.journal.data_nodes {
+        return Err(changed_in_swarm(service));
+    }
+
+    // A new task has other anonymous volumes than those that peer has adopted.
+    let runs = |id: &str| tasks.iter().any(|task| task.id == id && is_running(task));
+    if !service.adoptions.iter().all(|volume| runs(&volume.task_id)) {
         return Err(changed_in_swarm(service));
     }
 

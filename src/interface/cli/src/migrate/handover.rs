@@ -28,7 +28,7 @@ pub enum Owner {
 }
 
 /// Returns the numbers of a spec's ingress ports.
-fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = u16> {
+pub fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = u16> {
     spec.ports()
         .iter()
         .filter(|port| port.publish_mode != Some(PublishMode::Host))

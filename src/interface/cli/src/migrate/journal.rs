@@ -44,6 +44,9 @@ pub struct Journal {
     pub running: usize,
     /// For a replicated service with local data, the Swarm node of each replica.
     pub data_nodes: Vec<String>,
+    /// The paths of the anonymous volumes that peer has adopted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub anonymous_paths: Vec<String>,
 }
 
 impl Journal {

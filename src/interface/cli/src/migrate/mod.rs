@@ -34,10 +34,12 @@
 //! Swarm. `plan` and `service` decide what moves, with the node mapping from `nodes`. `objects`
 //! copies what services refer to, and `secret_reader` reads the secrets. `prepare` and `cutover`
 //! move one group of stacks, and `revert` moves it back. `handover` passes ingress ports between
-//! the clusters. `lock` excludes commands on other managers. `steps` has the three commands.
+//! the clusters, and `exclusive_ports` those that they cannot share. `lock` excludes commands on
+//! other managers. `steps` has the three commands.
 
 mod cluster_client;
 mod cutover;
+mod exclusive_ports;
 mod handover;
 mod journal;
 mod lock;

@@ -13,7 +13,7 @@
 //! 2. Pull the images of the late services, to shorten their interruption.
 //! 3. Wait for the tasks of the early services.
 //! 4. *Bind* the volumes: record on peer which node has the data of each. This is unrelated to bind
-//!    mounts.
+//!    mounts. The agents first adopt the anonymous ones, so that Swarm cannot delete them.
 
 mod pull;
 
@@ -30,6 +30,7 @@ use crate::error::CliError;
 use crate::images::reference;
 use crate::volumes;
 use peer_api_types::{Object, ServiceSpec, Task, TaskState};
+use peer_model::volumes::names::anonymous_volume;
 use pull::pull_images;
 use std::time::Duration;
 
@@ -62,11 +63,31 @@ pub async fn prepare(
         warm_up(migration, group).await?;
     }
 
+    for service in group.unmoved() {
+        adopt_volumes(migration, service).await?;
+    }
     for (volume, node) in group.unmoved().flat_map(ServicePlan::bindings) {
         let Some(machine) = migration.plan.nodes.by_swarm_id(node) else {
             continue;
         };
         volumes::bind(volume, &machine.peer.id, &peer.client, console).await?;
+    }
+
+    Ok(())
+}
+
+/// Makes the agent on the node of a single replica adopt its anonymous volumes.
+async fn adopt_volumes(migration: &Migration, service: &ServicePlan) -> Result<(), CliError> {
+    let node = service.journal.data_nodes.first();
+    let machine = node.and_then(|node| migration.plan.nodes.by_swarm_id(node));
+
+    for volume in &service.adoptions {
+        let name = anonymous_volume(&service.name, &volume.path);
+        let machine = machine.ok_or_else(|| CliError::new(format!("no node has {name}")))?;
+        migration
+            .peer
+            .adopt(&machine.peer.id, &name, &volume.name)
+            .await?;
     }
 
     Ok(())

@@ -33,7 +33,7 @@ use super::journal::{self, Phase};
 use super::plan::Group;
 use super::prepare::{count_running, remove_pull_services};
 use super::service::ServicePlan;
-use super::{Migration, secret_reader};
+use super::{Migration, exclusive_ports, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use checks::check_no_conflicts;
@@ -134,6 +134,10 @@ pub async fn revert(
     // An interrupted move may have left its temporary services behind.
     remove_pull_services(peer).await?;
     secret_reader::remove(swarm).await?;
+
+    for service in state.late() {
+        exclusive_ports::wait_until_open(migration, service.plan).await?;
+    }
 
     if services.len() == group.services.len() {
         console.line(&format!("{name} runs on Swarm"))?;

@@ -1,6 +1,7 @@
 //! The plan for one service: its spec on peer, where its data is, and what differs afterwards.
 //!
 //! `translate` rewrites the spec, `data` locates the data, and `conflicts` compares two services.
+//! `anonymous` finds the volumes that the spec does not name.
 //!
 //! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
 //!   before it starts in the other.
@@ -9,16 +10,20 @@
 //! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
 //!   there.
 
+mod anonymous;
 mod conflicts;
 mod data;
 mod translate;
+
+pub use anonymous::mount_by_name;
 
 use super::cluster_client::{Inventory, is_running};
 use super::journal::{Journal, Phase};
 use super::nodes::{Machine, NodeMap};
 use crate::error::CliError;
 use peer_api_types::{
-    Mount, Network, PortConfig, PublishMode, RestartCondition, Service, ServiceSpec, Task,
+    Mount, Network, PortConfig, PublishMode, RestartCondition, Service, ServiceSpec, SwarmVolume,
+    Task,
 };
 use peer_compose::NAMESPACE_LABEL;
 use peer_model::spec as model;
@@ -53,6 +58,10 @@ pub struct ServicePlan {
     pub has_local_data: bool,
     /// The volumes that peer binds, for each replica.
     pub bound_volumes: Vec<Vec<String>>,
+    /// The anonymous volumes that peer must adopt before Swarm stops their task.
+    pub adoptions: Vec<SwarmVolume>,
+    /// True if the two clusters cannot publish the service's ingress ports at the same time.
+    pub has_exclusive_ports: bool,
     /// The names of all local volumes, as far as they are the same on every node.
     pub volumes: BTreeSet<String>,
     /// The named volumes and the host paths, and whether the service writes to each.
@@ -105,6 +114,8 @@ impl ServicePlan {
             may_run_twice: false,
             has_local_data: false,
             bound_volumes: Vec::new(),
+            adoptions: Vec::new(),
+            has_exclusive_ports: false,
             volumes: BTreeSet::new(),
             storage: BTreeMap::new(),
             overlays: BTreeSet::new(),
@@ -124,7 +135,7 @@ impl ServicePlan {
             plan.journal.running = plan.journal.running.max(1);
         }
 
-        plan.adapt_to_peer(service, &tasks, &swarm.networks, nodes);
+        plan.adapt_to_peer(service, &tasks, &swarm.networks, peer, nodes);
 
         if existing.is_some() && !plan.is_on_peer {
             plan.problems.push(
@@ -153,6 +164,7 @@ impl ServicePlan {
         service: &Service,
         tasks: &[&Task],
         networks: &[Network],
+        peer: &Inventory,
         nodes: &NodeMap,
     ) {
         self.spec
@@ -161,10 +173,13 @@ impl ServicePlan {
         let has_only_overlays = self.rewrite_networks(networks);
         self.rewrite_constraints(nodes);
         self.keep_assigned_ports(&service.endpoint.ports);
+        self.check_port_sharing(nodes);
         self.read_mounts(nodes);
+        let anonymous_volumes = self.find_anonymous_volumes(tasks, peer, nodes);
 
         if let Some(parsed) = self.parse() {
             self.stop_grace = parsed.task.container.stop_grace();
+            self.keep_anonymous_volumes(&parsed, anonymous_volumes);
             self.locate_data(&parsed, tasks, nodes);
             self.may_run_twice = has_only_overlays && self.can_start_early(&parsed);
             self.problems.extend(private_port_problem(&parsed));
@@ -191,8 +206,8 @@ impl ServicePlan {
             return false;
         }
 
-        // Swarm's task still holds a port in host mode.
-        if parsed.host_ports().next().is_some() {
+        // Swarm's task still holds a port in host mode, or its engine an ingress port.
+        if parsed.host_ports().next().is_some() || self.has_exclusive_ports {
             return false;
         }
 
@@ -247,6 +262,7 @@ fn new_journal(spec: &ServiceSpec, tasks: &[&Task], nodes: &NodeMap) -> Journal 
         placement: spec.placement().cloned(),
         running: running.len(),
         data_nodes: Vec::new(),
+        anonymous_paths: Vec::new(),
     }
 }
 

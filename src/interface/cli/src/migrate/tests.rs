@@ -640,3 +640,97 @@ async fn lock_that_is_being_renewed_refuses_another_command() {
             .all(|request| request.starts_with("GET"))
     );
 }
+
+/// Plans a Swarm whose service `db` has an anonymous volume at `/data` in its task on each of `nodes`.
+fn plan_with_anonymous_volume(nodes: &[&str], task: Value, adopted: Value) -> Plan {
+    let mut swarm = swarm();
+    let mut peer = peer();
+    add(&mut swarm, "db", nodes, task);
+
+    for task in &mut swarm.tasks {
+        task.id = format!("task-on-{}", task.node_id);
+        let volumes = json!([
+            {"TaskID": task.id, "Path": "/data", "Name": "4f1c"},
+            {"TaskID": "other", "Path": "/other", "Name": "09ab"},
+        ]);
+        let report = from_json(json!({"OfSwarm": volumes, "EngineNames": adopted}));
+        let node = task.node_id.replace('s', "p");
+        peer.anonymous_volumes.insert(node, Ok(report));
+    }
+    Plan::new(swarm, peer, &[]).unwrap()
+}
+
+#[test]
+fn anonymous_volume_of_a_single_replica_is_adopted_and_bound() {
+    let after_revert = json!({"db.anonymous.data": "4f1c"});
+    for (task, adopted) in [
+        (json!({}), json!({})),
+        (mount("volume", ""), json!({})),
+        (mount("volume", "4f1c"), after_revert),
+    ] {
+        let plan = plan_with_anonymous_volume(&["s2"], task, adopted);
+        let db = service(&plan, "db");
+
+        assert_eq!(plan.problems(), [""; 0]);
+        assert_eq!(db.journal.anonymous_paths, ["/data"]);
+        assert_eq!(Vec::from_iter(db.bindings()), [("db.anonymous.data", "s2")]);
+        assert_eq!(db.adoptions[0].name, "4f1c");
+        assert!(!json!(db.spec).to_string().contains("4f1c"));
+    }
+
+    let named = plan_with_anonymous_volume(&["s2"], mount("volume", "4f1c"), json!({}));
+    assert!(service(&named, "db").adoptions.is_empty());
+}
+
+#[test]
+fn anonymous_volumes_of_several_replicas_are_a_problem_until_declared_stateless() {
+    let problems = |task| plan_with_anonymous_volume(&["s1", "s2"], task, json!({})).problems();
+
+    let found = problems(json!({}));
+    assert_eq!(found.len(), 1, "{found:?}");
+    assert!(found[0].contains("dst=/data,volume-label=peer.stateless=true db"));
+
+    let mut declared = mount("volume", "");
+    declared["ContainerSpec"]["Mounts"][0]["VolumeOptions"] =
+        json!({"Labels": {"peer.stateless": "true"}});
+    assert_eq!(problems(declared), [""; 0]);
+}
+
+#[test]
+fn agent_that_cannot_list_anonymous_volumes_is_a_problem() {
+    let mut swarm = swarm();
+    let mut peer = peer();
+    add(&mut swarm, "db", &["s2"], json!({}));
+    let error = crate::error::CliError::new("too old");
+    peer.anonymous_volumes.insert("p2".to_owned(), Err(error));
+
+    let problems = Plan::new(swarm, peer, &[]).unwrap().problems().concat();
+
+    assert!(
+        problems.contains("agent on node2 cannot list"),
+        "{problems}"
+    );
+}
+
+#[test]
+fn service_with_an_ingress_port_is_late_if_an_engine_needs_the_port_free() {
+    for (version, is_late) in [
+        ("20.10.24+dfsg1", false),
+        ("29.7.2", false),
+        ("29.8.0-rc.1", true),
+        ("29.10.2", true),
+        ("30.0.0", true),
+    ] {
+        let mut swarm = swarm();
+        swarm.nodes[2].description.engine.engine_version = version.to_owned();
+        let port = json!({"PublishedPort": 8080, "TargetPort": 80});
+        let web = add(&mut swarm, "web", &["s1", "s2"], json!({}));
+        web.spec.endpoint_spec = from_json(json!({"Ports": [port]}));
+        add(&mut swarm, "worker", &["s1", "s2"], json!({}));
+
+        let plan = plan(swarm);
+
+        assert_eq!(service(&plan, "web").is_late(), is_late, "{version}");
+        assert!(service(&plan, "worker").is_early());
+    }
+}

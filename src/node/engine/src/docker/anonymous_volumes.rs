@@ -9,7 +9,7 @@
 //! uses.
 
 use super::{CALL_TIMEOUT, DockerEngine, images, lock, status, to_op_error};
-use bollard::models::{ContainerSummaryStateEnum, MountPoint};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, MountPoint};
 use bollard::query_parameters::InspectImageOptions;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
 use peer_model::ids::TaskId;
@@ -17,6 +17,9 @@ use peer_model::spec::MountKind;
 use peer_model::volumes::names::{clean_path, is_anonymous_volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The container label with the id of a task, which Swarm and peer both set.
+const SWARM_TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// The engine's name of each adopted volume, and of each volume in a primary, by its lasting name.
 pub(crate) type AdoptedVolumes = BTreeMap<String, String>;
@@ -28,8 +31,20 @@ pub(crate) struct UsedVolumes {
     pub is_running: bool,
 }
 
+impl UsedVolumes {
+    fn of(container: &ContainerSummary) -> Self {
+        Self {
+            by_path: writable_volumes(container.mounts.as_deref())
+                .filter(|(_, name)| is_random_name(name))
+                .map(|(path, name)| (path, name.to_owned()))
+                .collect(),
+            is_running: super::volumes::has_process(container),
+        }
+    }
+}
+
 /// Returns true for the random names that the engine gives to anonymous volumes.
-pub(super) fn is_random_name(name: &str) -> bool {
+pub fn is_random_name(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -130,6 +145,23 @@ impl DockerEngine {
         }
     }
 
+    /// Returns the volumes of each running task of Swarm, by the task's id.
+    pub(crate) async fn swarm_volumes(&self) -> Result<BTreeMap<String, UsedVolumes>, OpError> {
+        let mut by_task = BTreeMap::new();
+        for container in self.list_containers(&[("label", SWARM_TASK_LABEL)]).await? {
+            let label = |key: &str| container.labels.as_ref()?.get(key);
+            let (Some(task), None) = (label(SWARM_TASK_LABEL), label(LABEL_TASK)) else {
+                continue;
+            };
+
+            let used = UsedVolumes::of(&container);
+            if used.is_running {
+                by_task.insert(task.clone(), used);
+            }
+        }
+        Ok(by_task)
+    }
+
     /// Returns the volumes that a task has used, or `None` if it has no container that was started.
     pub(crate) async fn used_volumes(
         &self,
@@ -149,12 +181,6 @@ impl DockerEngine {
             })
             .max_by_key(|(attempt, _)| *attempt);
 
-        Ok(latest.map(|(_, container)| UsedVolumes {
-            by_path: writable_volumes(container.mounts.as_deref())
-                .filter(|(_, name)| is_random_name(name))
-                .map(|(path, name)| (path, name.to_owned()))
-                .collect(),
-            is_running: super::volumes::has_process(container),
-        }))
+        Ok(latest.map(|(_, container)| UsedVolumes::of(container)))
     }
 }

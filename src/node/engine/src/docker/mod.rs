@@ -52,6 +52,7 @@ mod stats;
 mod volumes;
 
 pub(crate) use anonymous_volumes::UsedVolumes;
+pub use anonymous_volumes::is_random_name;
 pub use api_socket::TaskConnection;
 pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};

@@ -3,17 +3,17 @@
 //! A service *keeps* its anonymous volumes by giving them names that last from task to task. To
 //! *adopt* a volume is to let such a name stand for the random name that the engine gave it.
 //!
-//! That is needed after a service is scaled down to one replica, and for a container of an older
-//! agent. The ledger records each adoption before the driver uses it.
+//! That is needed after a service is scaled down to one replica, for a container of an older agent,
+//! and in a migration from Swarm. The ledger records each adoption before the driver uses it.
 
 use super::Volumes;
-use crate::AnyEngine;
 use crate::docker::UsedVolumes;
+use crate::{AnyEngine, refused};
 use peer_model::engine::OpError;
 use peer_model::ids::TaskId;
 use peer_model::spec::ServiceSpec;
 use peer_model::volumes::names::anonymous_volume;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Volumes {
@@ -56,6 +56,44 @@ impl Volumes {
         }
 
         Ok(())
+    }
+
+    /// Returns the engine's name of each volume for which the cluster has another name.
+    pub async fn engine_names(&self) -> BTreeMap<String, String> {
+        self.ledger.lock().await.entries.engine_names()
+    }
+
+    /// Returns the random names of the volumes in Swarm's running tasks, by task id and by path.
+    pub async fn of_swarm(&self) -> Result<BTreeMap<String, BTreeMap<String, String>>, OpError> {
+        let AnyEngine::Docker(engine) = &self.engine else {
+            return Ok(BTreeMap::new());
+        };
+
+        let tasks = engine.swarm_volumes().await?.into_iter();
+        Ok(tasks.map(|(task, used)| (task, used.by_path)).collect())
+    }
+
+    /// Adopts the volume `engine_name` of a task of Swarm as `name`.
+    ///
+    /// Swarm removes a task's container with its anonymous volumes, except those that another
+    /// container mounts. This therefore leaves a helper container on the volume.
+    pub async fn adopt_from_swarm(&self, name: &str, engine_name: &str) -> Result<(), OpError> {
+        let AnyEngine::Docker(engine) = &self.engine else {
+            return Err(refused("the built-in engine has no volumes of Swarm"));
+        };
+
+        // The helper container would create an empty volume in its place.
+        if self.identify(engine_name).await?.is_none() {
+            return Err(refused(format!("volume {engine_name} no longer exists")));
+        }
+
+        self.change_ledger(|entries| {
+            entries
+                .adopted
+                .insert(name.to_owned(), engine_name.to_owned());
+        })
+        .await?;
+        engine.create_reader(name).await
     }
 
     /// Adopts those of one task's volumes whose paths the service keeps.

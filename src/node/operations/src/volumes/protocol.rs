@@ -18,6 +18,7 @@
 use super::VolumeError;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use peer_api_types::AnonymousVolumes;
 use peer_engine::volumes::{
     Lineage, LocalVolume, PreCopyRole, SnapshotHeader, SnapshotId, VolumeSettings,
 };
@@ -119,6 +120,11 @@ pub enum Request {
     /// Reports the part of the named volume in a move that has succeeded. The response is an empty
     /// [`Message::Volumes`].
     SetLineage(String, Lineage),
+    /// Requests [`Message::AnonymousVolumes`].
+    AnonymousVolumes,
+    /// Lets `name` stand for the anonymous volume `engine_name` of a task of Swarm. The response is
+    /// an empty [`Message::Volumes`].
+    Adopt { name: String, engine_name: String },
 }
 
 /// The parameters of [`Request::Snapshot`]. The server rejects them unless its bindings have the
@@ -209,6 +215,7 @@ pub enum Message {
     CaughtUp(CopyId),
     /// The volume's lineage, if it has one that still holds.
     Lineage(Option<Lineage>),
+    AnonymousVolumes(AnonymousVolumes),
 }
 
 /// The size and the checksum of an archive.
@@ -554,6 +561,14 @@ mod tests {
             ),
             ("ReadSnapshot", Request::ReadSnapshot(vec!["data".into()])),
             ("Lineage", Request::Lineage("data".into())),
+            ("AnonymousVolumes", Request::AnonymousVolumes),
+            (
+                "Adopt",
+                Request::Adopt {
+                    name: "db.anonymous.data".into(),
+                    engine_name: "4f1c".into(),
+                },
+            ),
             (
                 "SetLineage",
                 Request::SetLineage(
@@ -591,6 +606,17 @@ mod tests {
                     id: SnapshotId(1_010),
                     volumes: [("data".into(), peer_model::time::WallTime(1_012))].into(),
                     full_bytes: 1_013,
+                }),
+            ),
+            (
+                "AnonymousVolumes",
+                Message::AnonymousVolumes(AnonymousVolumes {
+                    of_swarm: vec![peer_api_types::SwarmVolume {
+                        task_id: "t1".into(),
+                        path: "/data".into(),
+                        name: "4f1c".into(),
+                    }],
+                    engine_names: [("db.anonymous.data".into(), "4f1c".into())].into(),
                 }),
             ),
             ("CaughtUp", Message::CaughtUp(CopyId(1_009))),

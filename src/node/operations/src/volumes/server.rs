@@ -26,6 +26,7 @@ use super::protocol::{
 };
 use super::space::MEASURE_TIME;
 use super::{VolumeError, VolumeService};
+use peer_api_types::{AnonymousVolumes, SwarmVolume};
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
 use peer_model::backups::RepositoryAccess;
@@ -95,6 +96,24 @@ async fn send_messages(
     }
 }
 
+async fn anonymous_volumes(volumes: &Volumes) -> Result<AnonymousVolumes, VolumeError> {
+    let mut of_swarm = Vec::new();
+    for (task_id, by_path) in volumes.of_swarm().await? {
+        for (path, name) in by_path {
+            of_swarm.push(SwarmVolume {
+                task_id: task_id.clone(),
+                path,
+                name,
+            });
+        }
+    }
+
+    Ok(AnonymousVolumes {
+        of_swarm,
+        engine_names: volumes.engine_names().await,
+    })
+}
+
 /// The state of one request.
 struct Session<'a> {
     service: &'a VolumeService,
@@ -122,6 +141,7 @@ impl Session<'_> {
             | Request::Unstage(name)
             | Request::Lineage(name)
             | Request::SetLineage(name, _)
+            | Request::Adopt { name, .. }
             | Request::Read { name, .. }
             | Request::ReadWithPreCopy { name, .. }
             | Request::Write(WriteRequest { name, .. })
@@ -161,6 +181,14 @@ impl Session<'_> {
             )),
             Request::SetLineage(name, lineage) => {
                 volumes.set_lineage(&name, lineage).await?;
+                Ok(acknowledgement())
+            }
+            Request::AnonymousVolumes => {
+                Ok(Message::AnonymousVolumes(anonymous_volumes(volumes).await?))
+            }
+            Request::Adopt { name, engine_name } => {
+                let _guard = self.lock(&name).await?;
+                volumes.adopt_from_swarm(&name, &engine_name).await?;
                 Ok(acknowledgement())
             }
             Request::CheckPreCopy(role) => {

@@ -5,7 +5,9 @@
 //!
 //! This file has the handlers for transfers. `list` reads the volumes of all nodes, `release`
 //! removes a binding, and `deletion` deletes the data too. `standby` describes standby volumes.
+//! `anonymous` adopts the volumes of Swarm's tasks.
 
+pub(crate) mod anonymous;
 mod deletion;
 pub(crate) mod export;
 mod list;
@@ -15,7 +17,7 @@ pub(super) mod standby;
 
 pub use deletion::{delete, list_deletions, plan_deletion};
 pub use list::{inspect, list};
-pub use release::{release, remove_from_engine};
+pub use release::release;
 
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};

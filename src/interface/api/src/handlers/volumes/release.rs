@@ -7,16 +7,14 @@
 use super::binding;
 use super::list::find_listed;
 use super::standby;
+use crate::Api;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, passthrough};
-use axum::extract::Request;
 use axum::http::StatusCode;
 use peer_api_types::{VolumeState, Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, VolumeChange};
 use peer_core::view::VolumeView;
 use peer_model::nodes::Availability;
-use peer_operations::engine_proxy::EngineProxy;
 use peer_operations::volumes::VolumeError;
 use peer_operations::{Snapshot, SnapshotScope};
 
@@ -108,44 +106,4 @@ fn release_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
         "{effect}; the old data stays on {hostname}, and `peer volume move --no-copy {name} \
          {hostname}` returns to it"
     )
-}
-
-/// Handles `DELETE /volumes/NAME`. An operator who removes an unused volume by its name gives up
-/// the data, so its binding is released too.
-pub async fn remove_from_engine(
-    api: &Api,
-    engine: &EngineProxy,
-    name: &str,
-    request: Request,
-) -> ApiResult {
-    let response = passthrough::forward(engine, request).await?;
-    if !response.status().is_success() || api.agent.is_worker() {
-        return Ok(response);
-    }
-
-    // The removal has succeeded either way. A binding that stays is reported as missing.
-    if let Err(error) = release_if_unused(api, name).await {
-        tracing::info!(volume = name, ?error, "the removed volume stays bound");
-    }
-    Ok(response)
-}
-
-/// Releases a volume if it is bound to this node, and no service uses it.
-async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
-    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
-    let Some(view) = snapshot.volume(name) else {
-        return Ok(());
-    };
-    if view.binding.node != snapshot.cluster.node {
-        return Ok(());
-    }
-
-    // This includes a service that is scaled to zero.
-    if !view.services.is_empty() {
-        return Ok(());
-    }
-
-    check_release(api, &snapshot, view).await?;
-    api.agent.request(release_request(view)).await?;
-    Ok(())
 }

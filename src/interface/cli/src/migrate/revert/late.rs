@@ -17,8 +17,8 @@ use crate::migrate::cutover::{
     still_stopping, stop_deadline, take_unblocked, volumes_to_wait_for, wait_for_volumes,
 };
 use crate::migrate::plan::Group;
-use crate::migrate::service::ServicePlan;
-use crate::migrate::{Migration, journal};
+use crate::migrate::service::{ServicePlan, mount_by_name};
+use crate::migrate::{Migration, exclusive_ports, journal};
 use peer_api_types::{ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 
@@ -123,6 +123,7 @@ async fn release_from_peer(
     // peer does not list the tasks of a removed service, so the copy had to stay until now.
     if has_copy {
         migration.peer.remove_service(&service.name).await?;
+        exclusive_ports::wait_until_closed(migration, service).await?;
     }
 
     Ok(())
@@ -137,6 +138,16 @@ async fn start_in_swarm(
     if service.data_nodes.is_empty() {
         return restore(swarm, service).await;
     }
+
+    // Swarm would give its task new anonymous volumes.
+    swarm
+        .edit_service(&service.plan.name, |spec| {
+            for (path, engine_name) in &service.anonymous_volumes {
+                mount_by_name(spec, path, engine_name);
+            }
+            Ok(())
+        })
+        .await?;
 
     // The nodes must be resumed even if the placement has failed.
     let placed = place_replicas(migration, service).await;

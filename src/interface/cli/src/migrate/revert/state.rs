@@ -12,7 +12,8 @@ use crate::migrate::cluster_client::ClusterClient;
 use crate::migrate::journal::{self, Journal};
 use crate::migrate::service::{SOURCE_LABEL, ServicePlan};
 use peer_api_types::VolumeList;
-use std::collections::BTreeSet;
+use peer_model::volumes::names::anonymous_volume;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A service that has a journal entry in Swarm, so that its spec must be restored.
 pub(super) struct JournaledService<'a> {
@@ -20,6 +21,8 @@ pub(super) struct JournaledService<'a> {
     pub(super) entry: Journal,
     /// The Swarm node that has each replica's data now. Empty if the replicas can run anywhere.
     pub(super) data_nodes: Vec<String>,
+    /// The engine's name of each anonymous volume that peer has adopted, by its path.
+    pub(super) anonymous_volumes: BTreeMap<String, String>,
 }
 
 /// The current state in Swarm of the services that are reverted.
@@ -70,7 +73,9 @@ pub(super) async fn read_swarm_state<'a>(
 
         if let Some(entry) = entry {
             let data_nodes = data_nodes(migration, service, &entry).await?;
+            let anonymous_volumes = engine_names(migration, service, &entry, &data_nodes).await?;
             state.journaled.push(JournaledService {
+                anonymous_volumes,
                 plan: service,
                 entry,
                 data_nodes,
@@ -122,6 +127,36 @@ async fn data_nodes(
     }
 
     Ok(nodes)
+}
+
+/// Returns the name under which the data node's engine has each anonymous volume, by its path.
+async fn engine_names(
+    migration: &Migration,
+    service: &ServicePlan,
+    entry: &Journal,
+    data_nodes: &[String],
+) -> Result<BTreeMap<String, String>, CliError> {
+    if entry.anonymous_paths.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+
+    let node = data_nodes.first();
+    let Some(machine) = node.and_then(|node| migration.plan.nodes.by_swarm_id(node)) else {
+        return Err(CliError::new(format!(
+            "the data of {} is not on a node of both clusters: move it to one with peer volume move",
+            service.name
+        )));
+    };
+    let mut report = migration.peer.anonymous_volumes(&machine.peer.id).await?;
+
+    // A volume that has moved on peer has the same name in the cluster and in the engine.
+    let mut names = BTreeMap::new();
+    for path in &entry.anonymous_paths {
+        let name = anonymous_volume(&service.name, path);
+        let engine_name = report.engine_names.remove(&name).unwrap_or(name);
+        names.insert(path.clone(), engine_name);
+    }
+    Ok(names)
 }
 
 /// Returns those of `services` that the migration has created on peer.

@@ -37,7 +37,9 @@ impl ServicePlan {
             _ => None,
         };
 
+        let anonymous_names = self.anonymous_names();
         self.volumes = local_volumes(parsed, replicas);
+        self.volumes.extend(anonymous_names.clone());
         self.has_local_data = parsed.has_local_data() || !self.volumes.is_empty();
         if !self.has_local_data {
             return;
@@ -60,6 +62,8 @@ impl ServicePlan {
             // With the real replica count, this omits the volumes that replicas share.
             .map(|slot| claimed_volumes(parsed, parsed, slot))
             .collect();
+        // Only a single replica has these.
+        self.bound_volumes[0].extend(anonymous_names);
 
         // Once the service is stopped, only its journal entry has the nodes.
         if self.phase.is_none() {

@@ -5,8 +5,10 @@
 //! - A *machine* is a host that is a node of both clusters.
 
 use super::{ServicePlan, has_same_number, is_host_port, mounts};
+use crate::migrate::exclusive_ports::needs_free_ports;
+use crate::migrate::handover::ingress_ports;
 use crate::migrate::nodes::NodeMap;
-use peer_api_types::{ModeKind, MountType, Network, NodeRole, PortConfig};
+use peer_api_types::{ModeKind, Network, NodeRole, PortConfig};
 use peer_model::ids::PublicId;
 use peer_model::networks::OVERLAY;
 use peer_model::spec as model;
@@ -84,17 +86,29 @@ impl ServicePlan {
         }
     }
 
+    /// Sets `has_exclusive_ports`, and reports the interruption that follows from it.
+    pub(super) fn check_port_sharing(&mut self, nodes: &NodeMap) {
+        let Some(node) = nodes.swarm_nodes().find(|node| needs_free_ports(node)) else {
+            return;
+        };
+        if ingress_ports(&self.spec).next().is_none() {
+            return;
+        }
+
+        self.has_exclusive_ports = true;
+        self.differences.push(format!(
+            "its ports are closed until it runs on peer, because Docker {} on {} cannot share them",
+            node.description.engine.engine_version,
+            node.hostname()
+        ));
+    }
+
     /// Fills `storage`, and reports the mounts that differ on peer or that prevent the move.
     pub(super) fn read_mounts(&mut self, nodes: &NodeMap) {
         let is_global = self.original.mode_kind() == Some(ModeKind::Global);
 
         for mount in mounts(&self.original) {
             let Some(source) = mount.source.as_deref().filter(|source| !source.is_empty()) else {
-                if mount.kind == Some(MountType::Volume) {
-                    let target = mount.target.as_deref().unwrap_or_default();
-                    self.differences
-                        .push(format!("the anonymous volume at {target} starts empty"));
-                }
                 continue;
             };
 

@@ -28,7 +28,7 @@ impl DockerEngine {
         self.download(&reader_name(name), &format!("/{MOUNT_DIR}/."))
     }
 
-    pub(super) async fn create_reader(&self, name: &str) -> Result<(), OpError> {
+    pub(crate) async fn create_reader(&self, name: &str) -> Result<(), OpError> {
         let mount = match directory_of(name) {
             Some(path) => self.mount_for_reading(&path).await?,
             None => mount_volume(&self.engine_name(name), None),

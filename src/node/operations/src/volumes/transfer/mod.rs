@@ -27,8 +27,8 @@ mod standby;
 
 pub use export::{ExportItem, start_export};
 pub use plan_move::plan_drain;
+pub use queries::{adopt, anonymous_volumes, list, losses, pre_copy_obstacle};
 pub(crate) use queries::{check_not_lost, find, find_source};
-pub use queries::{list, losses, pre_copy_obstacle};
 
 use super::VolumeError;
 use super::hold::Holds;

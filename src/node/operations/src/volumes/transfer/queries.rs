@@ -4,6 +4,7 @@ use crate::volumes::coordinator::exchange;
 use crate::volumes::protocol::{Endpoint, Losses, Message, Request, unexpected_message};
 use crate::volumes::server::check_readable;
 use crate::volumes::{Coordinator, VolumeError};
+use peer_api_types::AnonymousVolumes;
 use peer_engine::volumes::{CopyState, LocalVolume, PreCopyRole};
 use std::time::Duration;
 
@@ -28,6 +29,31 @@ pub async fn losses(coordinator: &Coordinator, node: &Endpoint) -> Result<Losses
         Message::Losses(losses) => Ok(losses),
         _ => Err(unexpected_message().on_node(&node.host)),
     }
+}
+
+/// Returns the volumes with a random name on a node that Swarm uses or that peer has adopted.
+pub async fn anonymous_volumes(
+    coordinator: &Coordinator,
+    node: &Endpoint,
+) -> Result<AnonymousVolumes, VolumeError> {
+    match exchange(coordinator, node, Request::AnonymousVolumes, QUERY_TIMEOUT).await? {
+        Message::AnonymousVolumes(volumes) => Ok(volumes),
+        _ => Err(unexpected_message().on_node(&node.host)),
+    }
+}
+
+/// Lets `name` stand for the anonymous volume `engine_name` of a task of Swarm on `node`.
+pub async fn adopt(
+    coordinator: &Coordinator,
+    node: &Endpoint,
+    name: &str,
+    engine_name: &str,
+) -> Result<(), VolumeError> {
+    let request = Request::Adopt {
+        name: name.to_owned(),
+        engine_name: engine_name.to_owned(),
+    };
+    query(coordinator, node, request).await.map(drop)
 }
 
 /// Returns why `node` cannot have this `role` in a pre-copy, if it cannot.
