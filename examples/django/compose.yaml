@@ -52,6 +52,7 @@ services:
         # peer.backup.repo: offsite
         # peer.backup.schedule: "0 3 * * *"
         peer.backup.dump-command: pg_dump -U postgres
+        peer.backup.dump-volume: /var/lib/postgresql/data
         peer.backup.restore-command: psql -U postgres
 
 volumes:

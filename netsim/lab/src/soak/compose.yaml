@@ -8,6 +8,7 @@ x-etcd: &etcd
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
+  deploy: {labels: {peer.backup.schedule: "off"}}
 
 services:
   web:
@@ -20,6 +21,7 @@ services:
     deploy:
       labels:
         peer.backup.repo: offsite
+        peer.backup.schedule: "off"
         peer.backup.dump-command: pg_dump -U postgres
 
   redis:
@@ -27,6 +29,7 @@ services:
     entrypoint: redis-server --dir /data --protected-mode no --appendonly yes --appendfsync always
     volumes: ["redis:/data"]
     ports: ["0.0.0.0:6379:6379"]
+    deploy: {labels: {peer.backup.schedule: "off"}}
 
   etcd1:
     <<: *etcd

@@ -163,7 +163,7 @@ fn each_kind_of_failure_reaches_webhook() {
          peer volume repo add local --init --url $PWD/repository --password-file password
          create db --mount src=data,dst=/data -l peer.backup.repo=local \
            -l 'peer.backup.schedule=*/10 * * * * *' -l peer.backup.dump-command=false \
-           {busybox} sleep 999
+           -l peer.backup.dump-volume=/data {busybox} sleep 999
 
          {EXPIRING_CERTIFICATE}
          peer tls add shop --cert cert.pem --key key.pem

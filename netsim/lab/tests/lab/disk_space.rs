@@ -107,6 +107,11 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
         "a disk with free space needs no cleanup"
     );
 
+    cluster.docker(2, &["volume", "create", "uploads"]);
+    cluster.run(
+        2,
+        &format!("fallocate -l 2M {root}/volumes/uploads/_data/file"),
+    );
     cluster.run(
         2,
         &format!(
@@ -129,6 +134,12 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
             .peer(1, &["node", "inspect", "--pretty", "node2"])
             .contains("has 30MiB free")
     );
+    let diagnosis = cluster.run(1, "peer doctor 2>&1 || true");
+    assert!(
+        diagnosis.contains("largest volumes are uploads (2MiB)"),
+        "{diagnosis}"
+    );
+    assert!(!diagnosis.contains("image prune"), "{diagnosis}");
 
     create_on_node2(&cluster, "late", &image("1"));
     cluster.peer(

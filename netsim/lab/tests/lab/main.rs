@@ -68,4 +68,6 @@ mod ssh;
 mod stacks;
 mod standby;
 mod support;
+#[path = "../../../../tests/conformance/trees.rs"]
+mod trees;
 mod volumes;

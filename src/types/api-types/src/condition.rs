@@ -324,9 +324,14 @@ string_enum! {
         /// The cluster has a repository, and a full node has no restic that is new enough.
         /// Severity: warning.
         ResticMissing = "restic-missing",
+        /// The cluster has a repository, and a service has a bound volume without a scheduled
+        /// backup. It ends with a schedule, with `peer.backup.schedule=off`, or if the volume is in
+        /// `peer.backup.exclude`. Previews are exempt. Severity: warning.
+        BackupMissing = "backup-missing",
         /// A service's backup labels are misplaced or name no repository that exists, or it has no
-        /// bound volume. It is a warning if its volume follows another service's labels, or if
-        /// `peer.backup.dump-volume` is missing or wrong. Severity: error or warning.
+        /// bound volume, or data that no backup can read. It is a warning if its volume follows
+        /// another service's labels, or if `peer.backup.dump-volume` is missing or wrong. Severity:
+        /// error or warning.
         BackupMisconfigured = "backup-misconfigured",
         /// A scheduled backup has failed, or is `backups::conditions::START_GRACE` late while its
         /// repository is idle. It ends with the next success. Severity: error.

@@ -16,7 +16,8 @@ fn failed_empty_or_endless_dump_makes_no_snapshot() {
         ("echo rows; kill -KILL $$", "status 137"),
         ("trap '' TERM; echo rows; sleep 777", "timeout of 10s"),
     ] {
-        site.set_labels(&[&format!("dump-command={command}"), "timeout=10s"]);
+        let command = format!("dump-command={command}");
+        site.set_labels(&[&command, "dump-volume=/data", "timeout=10s"]);
 
         site.expect_error("volume backup data", expected);
         assert!(site.run("peer status 2>&1").contains(expected));
@@ -43,6 +44,8 @@ fn failed_command_reveals_neither_environment_nor_secret() {
         "echo file-{CREDENTIAL_MARKER} | peer secret create token -
          peer service update --secret-add token --env-add PW=env-{CREDENTIAL_MARKER} db"
     ));
+
+    site.set_labels(&["dump-volume=/data"]);
 
     let leak = "echo denied $PW $(cat /run/secrets/token) >&2; exit 1";
     for labels in [

@@ -31,7 +31,7 @@ fn failed_load_changes_nothing_and_other_volume_is_copied() {
 
     site.expect_error(
         "service update -d --label-add peer.backup.dump-command=cat db",
-        "volumes at /data and /media",
+        "it mounts /data and /media",
     );
     site.set_labels(&["dump-command=cat /data/rows", "dump-volume=/data"]);
     site.run("peer volume backup data");
@@ -80,6 +80,56 @@ fn failed_load_changes_nothing_and_other_volume_is_copied() {
 }
 
 #[test]
+fn dump_of_other_server_is_stored_beside_the_files() {
+    let site = Site::up(1);
+    site.create_service(1, &["data"]);
+    site.in_volume(1, "data", "echo saved >photo");
+
+    site.set_labels(&["dump-command=echo rows", "dump-volume=none"]);
+    site.run("peer volume backup data; peer volume restore --to trial data");
+    assert_eq!(site.in_volume(1, "trial", "cat photo"), "saved");
+
+    let dump = "$(peer volume snapshots --format '{{.ID}} {{.Consistency}}' | sed -n 's/ dump//p')";
+    let export = format!("peer volume restore --snapshot {dump} -o - data");
+    assert_eq!(site.run(&export), "rows");
+    site.tear_down();
+}
+
+/// The variable `V` stands for a database's major version, which cannot read the files of another.
+#[test]
+fn dump_is_loaded_only_for_the_revision_that_will_run() {
+    let site = Site::up(1);
+    let program =
+        "[ -e /data/v ] || echo $V >/data/v; grep -qx $V /data/v && exec httpd -f -p 7000";
+    site.run(&format!(
+        "peer service create --name db --stop-signal KILL --restart-delay 500ms -e V=15 \
+           --update-monitor 2s --mount src=data,dst=/data {} sh -c '{program}'",
+        busybox_image()
+    ));
+    site.in_volume(1, "data", "echo saved >rows");
+    site.set_labels(&[
+        "dump-command=cat /data/rows",
+        "dump-volume=/data",
+        "restore-command=cat >/data/rows",
+    ]);
+    site.run("peer volume backup data");
+
+    site.expect_error("service update --env-add V=17 db", "paused");
+    site.expect_error("volume restore --replace data", "peer service scale db=0");
+    assert_eq!(site.in_volume(1, "data", "cat v"), "15");
+
+    // These are the steps of the guide.
+    site.run(
+        "peer service scale db=0; peer volume restore --replace data; peer service scale db=1",
+    );
+    assert_eq!(
+        site.run("peer service exec db cat /data/v /data/rows"),
+        "17\nsaved"
+    );
+    site.tear_down();
+}
+
+#[test]
 fn lost_database_returns_with_command_of_its_alert() {
     build_images(&["postgres"]);
     let site = Site::up(3);
@@ -100,6 +150,7 @@ fn lost_database_returns_with_command_of_its_alert() {
                placement: {{constraints: [node.hostname != node1]}}
                labels:
                  peer.backup.dump-command: pg_dump -U postgres
+                 peer.backup.dump-volume: /var/lib/postgresql/data
                  peer.backup.restore-command: psql -U postgres -c 'create table visits ()' -f -
          volumes: {{data: }}
          secrets: {{password: {{file: db-password}}}}",

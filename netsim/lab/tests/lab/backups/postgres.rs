@@ -93,6 +93,7 @@ fn new_machines_restore_databases_secrets_and_certificates_from_repository() {
              --mount src={name},dst=/var/lib/postgresql/data \
              -l peer.backup.repo=offsite -l peer.backup.consistency={name} \
              -l 'peer.backup.dump-command=pg_dump -U postgres' \
+             -l peer.backup.dump-volume=/var/lib/postgresql/data \
              -l 'peer.backup.restore-command=psql -U postgres' {}",
             example_images::name("postgres")
         ));

@@ -1,6 +1,10 @@
 //! Tests of restores, and of retention.
 
 use super::Site;
+use crate::support::fresh_seed;
+use crate::trees;
+use crate::volumes::volume_dir;
+use std::path::PathBuf;
 
 const ATTRIBUTES: &str = "stat -c '%N %F %u %g %a %h %Y' *; cat file";
 
@@ -18,9 +22,10 @@ fn lost_volumes_return_on_another_node_and_old_machine_keeps_its_data() {
     );
     site.in_volume(2, "wal", "echo saved >log");
     let attributes = site.in_volume(2, "data", ATTRIBUTES);
+    let status = site.run("peer status 2>&1");
     assert!(
-        site.run("peer doctor || true")
-            .contains("have no backup: data, wal")
+        status.contains("data, wal has no scheduled backup"),
+        "{status}"
     );
 
     let id = site.run("peer volume backup data");
@@ -147,5 +152,21 @@ fn damaged_backup_of_second_volume_replaces_neither_volume() {
 
     site.expect_error("volume repo check --read-data offsite", "contains errors");
     site.expect_error("volume repo check offsite", "contains errors");
+    site.tear_down();
+}
+
+#[test]
+fn random_tree_is_restored_exactly() {
+    let site = Site::up(1);
+    site.create_service(1, &["data"]);
+    let directory = |volume| PathBuf::from(volume_dir(&site.cluster, 1, volume));
+    trees::generate(&directory("data"), fresh_seed(), 150);
+    let expected = trees::describe(&directory("data"));
+
+    site.run("peer volume backup --consistency live data; peer volume restore --to trial data");
+    trees::assert_same(&directory("trial"), &expected, "a live backup");
+
+    site.run("peer volume backup data; peer volume restore --replace data");
+    trees::assert_same(&directory("data"), &expected, "a backup with a stop");
     site.tear_down();
 }

@@ -294,6 +294,38 @@ fn manual_failover_of_lost_primary_needs_force() {
 }
 
 #[test]
+fn forced_failover_fails_if_the_standby_cannot_be_promoted() {
+    let (db, pair) = Database::with_standby(3, Program::Files, "manual");
+    let cluster = &db.cluster;
+
+    cluster.lab.power_off(pair.primary).unwrap();
+    db.wait_until("a condition names the command", || {
+        let status = cluster.try_peer(pair.standby, &["status"]);
+        output_text(&status).contains("peer volume failover")
+    });
+
+    // A promotion needs the file that names the latest snapshot.
+    let node_dir = cluster.lab.config.dir.join(pair.standby.to_string());
+    let in_copy = |command: &str| {
+        let engine = format!(
+            "$(pgrep -of '^dockerd --data-root {}/')",
+            node_dir.display()
+        );
+        let root = "$(docker info -f '{{.DockerRootDir}}')";
+        let script = format!("cd /proc/{engine}/root{root}/peer-standby/*/ && {command}");
+        cluster.run(pair.standby, &script);
+    };
+    in_copy("mv latest.json hidden");
+
+    let error = cluster.run(pair.standby, "! peer volume failover --force data 2>&1");
+    assert!(error.contains("has not promoted its standby"), "{error}");
+
+    in_copy("mv hidden latest.json");
+    db.wait_for_commit_on(pair.standby);
+    db.tear_down();
+}
+
+#[test]
 fn volume_rm_deletes_the_primary_the_standby_and_a_kept_copy() {
     let (db, pair) = Database::with_standby(3, Program::Files, "auto");
     let cluster = &db.cluster;

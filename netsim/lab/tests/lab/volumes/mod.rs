@@ -1,5 +1,6 @@
 //! Tests of bound volumes and their transfer on real engines.
 
+mod exact_copies;
 mod kinds;
 mod links;
 mod pre_copy;
@@ -287,7 +288,7 @@ fn wait_for_text(cluster: &Cluster, args: &str, expected: &str) {
 /// Checks the transfers of the volume `data` on node 1 to node 2, whose disk has 200 MiB.
 fn check_transfers_that_cannot_finish(cluster: &Cluster) {
     let dir = volume_dir(cluster, 1, "data");
-    cluster.run(1, &format!("truncate -s 400M {dir}/big"));
+    cluster.run(1, &format!("head -c 400M /dev/zero >{dir}/big"));
 
     // The agent may not see a disk that was mounted after its start, and the copy then fills it.
     assert_refused(cluster, "peer volume move data node2", "space");

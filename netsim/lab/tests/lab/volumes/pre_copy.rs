@@ -35,7 +35,7 @@ fn spawn(cluster: &Cluster, node: usize, script: &str) -> KillOnDrop {
 }
 
 /// Waits until the large files of a volume on `node` are old enough for a pre-copy.
-fn wait_until_quiet(cluster: &Cluster, node: usize, volume: &str) {
+pub(super) fn wait_until_quiet(cluster: &Cluster, node: usize, volume: &str) {
     let dir = volume_dir(cluster, node, volume);
     let recent = format!("find {dir} -size +50k -newerct '11 seconds ago'");
     cluster.wait_until(1, "the files are old enough", || {
@@ -164,7 +164,7 @@ fn move_stops_task_only_for_changed_files() {
 }
 
 #[test]
-fn mounts_inside_volume_are_copied_exactly_or_refused() {
+fn mounts_inside_volume_are_copied_exactly() {
     let cluster = Cluster::own(2);
     cluster.run(1, "head -c 1024 /dev/zero | peer volume import data -");
     let dir = volume_dir(&cluster, 1, "data");
@@ -185,14 +185,9 @@ fn mounts_inside_volume_are_copied_exactly_or_refused() {
         )
     };
 
-    let agent = shell_of("[^ ]*peer start --data-dir");
-    mount(&agent, "a");
-    mount(&agent, "b");
-    let error = cluster.run(1, "! peer volume export data 2>&1 >/dev/null");
-    assert!(error.contains("confuses hard links"), "{error}");
-    cluster.run(1, &format!("{agent} -c 'umount {dir}/a {dir}/b'"));
-
-    mount(&shell_of("dockerd --data-root"), "wal");
+    let engine = shell_of("dockerd --data-root");
+    mount(&engine, "a");
+    mount(&engine, "wal");
     let output = cluster.run(1, "peer volume move data node2 2>&1");
     assert!(
         output.contains("only the engine sees the mount"),
@@ -200,6 +195,9 @@ fn mounts_inside_volume_are_copied_exactly_or_refused() {
     );
 
     let copy = volume_dir(&cluster, 2, "data");
-    cluster.run(2, &format!("grep -x wal {copy}/wal/link"));
+    cluster.run(
+        2,
+        &format!("grep -x wal {copy}/wal/link && grep -x a {copy}/a/link"),
+    );
     cluster.tear_down();
 }

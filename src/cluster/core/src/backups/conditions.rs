@@ -6,6 +6,7 @@
 //!
 //! A *target* is what is backed up: a volume or the cluster itself.
 
+mod coverage;
 mod labels;
 
 pub use labels::ineffective_backup_labels;
@@ -39,6 +40,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(misconfiguration(query, service, spec));
     }
     competing_policies(query, conditions);
+    coverage::missing_backups(query.cluster, conditions);
 
     for backup in policies::scheduled_backups(query.cluster) {
         late_start(query, &backup, conditions);

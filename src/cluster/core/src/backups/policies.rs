@@ -69,6 +69,15 @@ pub fn services(cluster: &ClusterState) -> impl Iterator<Item = (&Service, &Serv
     })
 }
 
+/// Returns the slots of a service. The first one stands for a service that is scaled to zero.
+pub fn slots_of(service: &Service, cluster: &ClusterState) -> BTreeSet<Slot> {
+    let tasks = cluster.store.tasks_of(service.id);
+    tasks
+        .map(|task| task.slot)
+        .chain([Slot::Replica(1)])
+        .collect()
+}
+
 /// Returns the names of the volumes of each slot of a service, whether or not they are bound.
 fn volumes_by_slot(
     service: &Service,
@@ -77,19 +86,15 @@ fn volumes_by_slot(
 ) -> BTreeMap<Slot, BTreeSet<String>> {
     let store = &cluster.store;
 
-    // The first slot stands for a service that is scaled to zero.
-    let mut slots: BTreeSet<Slot> = store.tasks_of(service.id).map(|task| task.slot).collect();
-    slots.insert(Slot::Replica(1));
-
     let mut by_slot = BTreeMap::new();
-    for slot in slots {
+    for slot in slots_of(service, cluster) {
         let claims = spec.claims_of_slot(service.public_id(), slot, store);
         by_slot.insert(slot, claims.into_iter().map(|claim| claim.name).collect());
     }
     by_slot
 }
 
-/// Returns the groups of one service.
+/// Returns the groups of one service, without the volumes that its labels exclude.
 pub fn groups_of<'a>(
     service: &'a Service,
     spec: &'a ServiceSpec,
@@ -105,6 +110,7 @@ pub fn groups_of<'a>(
             let binding = store.volume(name);
             binding.is_some_and(|binding| binding.applies_to(service.id))
         });
+        volumes.retain(|name| !spec.excludes_from_backups(name, service.public_id(), slot));
 
         if !volumes.is_empty() {
             let has_task = store

@@ -229,8 +229,8 @@ fn disk_pressure(node: &NodeView, hostname: &str) -> Option<Condition> {
         ConditionKind::DiskPressure,
         Subject::node(hostname),
         format!("the node is {}", space.describe_pressure()),
-        "see what uses the space with `docker system df`, or the inodes with `df -i`, and free \
-         them, for example with `docker image prune -a` and `docker builder prune -a`",
+        "`peer doctor` names its largest volumes; on the node, `docker system df` and `df -i` show \
+         the rest, and `docker builder prune -a` frees the build cache",
     ))
 }
 

@@ -10,6 +10,7 @@ use peer_api_types::ConditionKind;
 use peer_model::backups::{
     Job, Operation, OperationOutcome, RepositoryAccess, RepositoryRequest, Stored, Target,
 };
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::Consistency;
 use peer_model::trust::Role::{self, Full, Worker};
 use serde_json::json;
@@ -209,6 +210,7 @@ fn dump_of_service_without_replicas_is_not_scheduled() {
     let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
     let mut spec = database("* * * * * *");
     spec["Labels"]["peer.backup.dump-command"] = json!("pg_dumpall");
+    spec["Labels"]["peer.backup.dump-volume"] = json!("/d");
 
     cluster.update_database(&spec).unwrap();
     cluster.run(5 * SEC);
@@ -295,6 +297,7 @@ fn volume_that_is_not_in_dump_is_copied() {
     let copy = Snapshots::One(Consistency::Live);
     for (path, expected, warnings) in [
         ("/d", [dump, copy], 0),
+        ("none", [Snapshots::DumpAndCopy; 2], 0),
         ("/typo", [Snapshots::DumpAndCopy; 2], 1),
     ] {
         spec["Labels"]["peer.backup.dump-volume"] = json!(path);
@@ -321,6 +324,7 @@ fn alert_for_lost_dump_names_missing_label_first() {
     let mut spec = database("@daily");
     spec["Mode"]["Replicated"]["Replicas"] = json!(1);
     spec["Labels"]["peer.backup.dump-command"] = json!("pg_dump");
+    spec["Labels"]["peer.backup.dump-volume"] = json!("/d");
     cluster.update_database(&spec).unwrap();
     cluster.run(2 * SEC);
 
@@ -351,4 +355,87 @@ fn revision_with_restore_label_needs_second_protocol_version() {
         .map(|revision| Value::Revision(revision.clone()).feature().since);
 
     assert_eq!(Vec::from_iter(versions), [1, 2]);
+}
+
+#[test]
+fn revision_that_older_agents_cannot_parse_needs_latest_protocol_version() {
+    for (key, value) in [
+        ("exclude", "/cache"),
+        ("schedule", "off"),
+        ("dump-volume", "none"),
+    ] {
+        let mut cluster = Cluster::with_backups(&[Full], "@daily");
+        let mut spec = database("@daily");
+        spec["Labels"][format!("peer.backup.{key}")] = json!(value);
+        cluster.update_database(&spec).unwrap();
+
+        assert_eq!(cluster.cores[0].cluster.store.min_protocol(), 7, "{key}");
+    }
+}
+
+#[test]
+fn bound_volume_is_reported_until_label_schedules_or_declines_its_backup() {
+    let mut cluster = Cluster::with_backups(&[Full], "@daily");
+    let missing = |cluster: &Cluster| texts(&cluster.cores[0], ConditionKind::BackupMissing);
+
+    // The service that only reads the volume needs no label.
+    let mut reader = database("@daily");
+    reader["Name"] = json!("reader");
+    reader["Labels"] = json!({});
+    reader["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["ReadOnly"] = json!(true);
+    let creation = Request::CreateService {
+        spec_json: reader.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+    cluster.submit(creation).unwrap();
+    assert_eq!(missing(&cluster), [""; 0]);
+
+    let mut spec = database("@daily");
+    for (labels, expected) in [
+        (json!({"peer.backup.repo": "offsite"}), 1),
+        (json!({"peer.backup.exclude": "/other"}), 1),
+        (json!({"peer.backup.exclude": "/d"}), 0),
+        (json!({"peer.backup.schedule": "off"}), 0),
+        (json!({}), 1),
+    ] {
+        spec["Labels"] = labels;
+        cluster.update_database(&spec).unwrap();
+        assert_eq!(missing(&cluster).len(), expected, "{}", spec["Labels"]);
+    }
+    assert!(missing(&cluster)[0].contains("its data in data"));
+
+    let removal = RepositoryRequest::Remove("offsite".to_owned());
+    cluster.submit(removal.into()).unwrap();
+    assert_eq!(missing(&cluster), [""; 0]);
+}
+
+#[test]
+fn dump_has_no_loader_while_update_of_image_is_paused() {
+    let mut node = SingleNode::new_leader();
+    let mut spec = database("@daily");
+    spec["Labels"] = json!({"peer.backup.restore-command": "psql"});
+    let creation = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+    let id: ServiceId = node.request(creation).unwrap().id.parse().unwrap();
+    let current = |node: &SingleNode| node.core.cluster.store.service(id).unwrap().current;
+    let loader = |node: &SingleNode| node.core.query().dump_scope("data").unwrap().loader;
+    let old = current(&node);
+
+    spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("postgres:17");
+    let update = Request::UpdateService {
+        id,
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    node.request(update).unwrap();
+    assert_eq!(loader(&node).unwrap().image, "postgres:17");
+
+    let new = current(&node);
+    node.write_rollout(id, old, new, RolloutState::Paused);
+    assert_eq!(loader(&node), None);
 }

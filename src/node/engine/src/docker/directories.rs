@@ -59,7 +59,7 @@ fn mount_at(path: &str, target: String) -> HostConfig {
     }
 }
 
-pub(super) fn mount_existing(path: &str) -> HostConfig {
+fn mount_existing(path: &str) -> HostConfig {
     mount_at(path, format!("/{MOUNT_DIR}"))
 }
 
@@ -187,12 +187,18 @@ impl DockerEngine {
         }
     }
 
-    /// Returns the mount through which a helper container reads `path`.
-    pub(super) async fn mount_for_reading(&self, path: &str) -> Result<HostConfig, OpError> {
-        Ok(match self.examine(path).await? {
-            PathState::File => mount_at(path, format!("/{MOUNT_DIR}/{FILE_ENTRY}")),
-            _ => mount_existing(path),
-        })
+    /// Returns the mount through which a helper container reads `path`. For a file, it also returns
+    /// the name that the file has in [`MOUNT_DIR`].
+    pub(super) async fn mount_for_reading(
+        &self,
+        path: &str,
+    ) -> Result<(HostConfig, Option<&'static str>), OpError> {
+        if self.examine(path).await? != PathState::File {
+            return Ok((mount_existing(path), None));
+        }
+
+        let mount = mount_at(path, format!("/{MOUNT_DIR}/{FILE_ENTRY}"));
+        Ok((mount, Some(FILE_ENTRY)))
     }
 
     /// Creates the directory `path` and its parents, unless the path exists.

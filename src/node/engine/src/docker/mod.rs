@@ -22,6 +22,7 @@ mod cleanup;
 mod container_rules;
 mod content;
 mod create;
+mod destination;
 mod directories;
 pub mod dns;
 mod drift;

@@ -7,10 +7,18 @@
 //! Invariant: every name and every target of a hard link is in [`MOUNT_DIR`], and leads through no
 //! symbolic link. The volume is empty at first, so the archive contains all its links. Each entry
 //! gets new extension headers, so the engine uses exactly the paths that were checked.
+//!
+//! The rewrite also makes up for what the engine would lose: see [`Destination`] for the holes of
+//! sparse files, [`InheritanceGuard`] for ACLs, and [`CapabilityGuard`] for capabilities.
 
+use super::destination::Destination;
 use super::volumes::MOUNT_DIR;
+use crate::refused;
+use crate::volumes::attributes::{self, CapabilityGuard, InheritanceGuard};
+use crate::volumes::sparse::{self, SparseWriter};
 use crate::volumes::{ArchiveError, ArchiveScanner, BLOCK_BYTES, Entry, Item};
 use hyper::body::Bytes;
+use peer_model::engine::OpError;
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
@@ -22,7 +30,7 @@ use tokio::sync::mpsc;
 
 /// The reason why an archive cannot be extracted into a volume.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RelocationError {
+enum RelocationError {
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error("the archive's path {0:?} is not inside the volume: {ADVICE}")]
@@ -31,32 +39,66 @@ pub(super) enum RelocationError {
     ThroughLink(PathBuf),
     #[error("cannot write the header of an entry: {0}")]
     Header(#[from] io::Error),
+    #[error("cannot write a sparse file: {0}")]
+    Sparse(io::Error),
+    #[error(
+        "the archive has the ACL of {0:?} only as text: pack the files with `tar --xattrs`, and \
+         without `--acls`"
+    )]
+    TextAcl(PathBuf),
+    #[error(
+        "{path:?} has the attribute {name}, which the destination's file system cannot store: \
+         enable ACLs and extended attributes there, or choose another node"
+    )]
+    Unsupported { path: PathBuf, name: String },
 }
 
 const ADVICE: &str = "pack the files with `tar -C DIRECTORY -cf FILE .`";
 
-/// Sends the rewritten `input` to `out`, until either is closed.
+/// Sends the rewritten `input` to `out`, until either is closed. `destination` is set if the agent
+/// has access to the volume's files. It is returned for its last step.
 pub(super) async fn relocate(
     mut input: mpsc::Receiver<Bytes>,
     out: mpsc::Sender<Bytes>,
-) -> Result<(), RelocationError> {
-    let mut relocation = Relocation::default();
+    destination: Option<Destination>,
+) -> Result<Option<Destination>, OpError> {
+    let rewriting = tokio::task::spawn_blocking(move || {
+        let mut relocation = Relocation {
+            destination,
+            ..Relocation::default()
+        };
 
-    while let Some(part) = input.recv().await {
-        let rewritten = relocation.rewrite(&part)?;
+        while let Some(part) = input.blocking_recv() {
+            let rewritten = relocation.rewrite(&part).map_err(refused)?;
 
-        // If the upload has ended, its own result reports the reason.
-        if out.send(rewritten.into()).await.is_err() {
-            break;
+            // If the upload has ended, its own result reports the reason.
+            if out.blocking_send(rewritten.into()).is_err() {
+                break;
+            }
         }
-    }
-    Ok(())
+        Ok(relocation.destination)
+    });
+
+    rewriting.await.map_err(refused)?
 }
 
 #[derive(Default)]
 struct Relocation {
     scanner: ArchiveScanner,
     symlinks: PathSet,
+    inheritance: InheritanceGuard,
+    capabilities: CapabilityGuard,
+    destination: Option<Destination>,
+    /// The sparse file whose content is arriving.
+    sparse_file: Option<SparseFile>,
+}
+
+/// A file that the agent writes itself.
+struct SparseFile {
+    writer: SparseWriter,
+    /// The hard link to the file. It is sent after the last write, which would reset the file's
+    /// time and capabilities.
+    link: Entry,
 }
 
 impl Relocation {
@@ -66,15 +108,83 @@ impl Relocation {
 
         while let Some(item) = self.scanner.next_item(&mut part)? {
             match item {
-                Item::Entry(mut entry) => {
-                    self.relocate_entry(&mut entry)?;
-                    write_headers(*entry, &mut out)?;
+                Item::Entry(entry) => {
+                    self.end_sparse_file(&mut out)?;
+                    self.start_entry(*entry, &mut out)?;
                 }
-                Item::Content(content) => out.extend_from_slice(content),
-                Item::End => out.extend([0; 2 * BLOCK_BYTES]),
+                Item::Content(content) => match &mut self.sparse_file {
+                    Some(file) => file
+                        .writer
+                        .write(content)
+                        .map_err(RelocationError::Sparse)?,
+                    None => out.extend_from_slice(content),
+                },
+                Item::End => {
+                    self.end_sparse_file(&mut out)?;
+                    out.extend([0; 2 * BLOCK_BYTES]);
+                }
             }
         }
         Ok(out)
+    }
+
+    fn start_entry(&mut self, mut entry: Entry, out: &mut Vec<u8>) -> Result<(), RelocationError> {
+        let kind = entry.header.entry_type();
+        self.check_attributes(&entry)?;
+        self.inheritance.complete(kind, &mut entry.records);
+        self.relocate_entry(&mut entry)?;
+        self.capabilities.complete(&mut entry);
+
+        if let Some(destination) = &mut self.destination
+            && let Ok(path) = as_path(&entry.name).strip_prefix(MOUNT_DIR)
+        {
+            destination.note_empty_attributes(path, &entry.records);
+        }
+
+        if kind.is_file()
+            && let Some(destination) = &mut self.destination
+            && let Some(file_bytes) = sparse::take_file_size(&mut entry.records)
+        {
+            let created = destination.create_sparse(file_bytes);
+            let (path, writer) = created.map_err(RelocationError::Sparse)?;
+
+            entry.header.set_entry_type(EntryType::Link);
+            entry.link_target = format!("{MOUNT_DIR}/{path}").into_bytes();
+            entry.size = 0;
+            self.sparse_file = Some(SparseFile {
+                writer,
+                link: entry,
+            });
+            return Ok(());
+        }
+
+        Ok(write_headers(entry, out)?)
+    }
+
+    fn end_sparse_file(&mut self, out: &mut Vec<u8>) -> Result<(), RelocationError> {
+        if let Some(SparseFile { writer, link }) = self.sparse_file.take() {
+            writer.finish().map_err(RelocationError::Sparse)?;
+            write_headers(link, out)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the extraction would drop an ACL or an extended attribute of `entry`.
+    fn check_attributes(&self, entry: &Entry) -> Result<(), RelocationError> {
+        let path = as_path(&entry.name);
+        if attributes::has_text_acl(&entry.records) {
+            return Err(RelocationError::TextAcl(path.to_owned()));
+        }
+
+        if let Some(destination) = &self.destination
+            && let Some(name) = destination.unsupported_attribute(&entry.records)
+        {
+            return Err(RelocationError::Unsupported {
+                path: path.to_owned(),
+                name: name.to_owned(),
+            });
+        }
+        Ok(())
     }
 
     fn relocate_entry(&mut self, entry: &mut Entry) -> Result<(), RelocationError> {
@@ -144,11 +254,7 @@ fn write_headers(mut entry: Entry, out: &mut Vec<u8>) -> io::Result<()> {
             .insert("linkpath".to_owned(), entry.link_target);
     }
 
-    // A builder ends the archive when it is dropped, so it has a buffer of its own.
-    let mut builder = tar::Builder::new(Vec::new());
-    let records = entry.records.iter();
-    builder.append_pax_extensions(records.map(|(key, value)| (key.as_str(), value.as_slice())))?;
-    out.append(builder.get_mut());
+    out.extend(attributes::encode(&entry.records)?);
 
     entry.header.set_size(entry.size);
     entry.header.set_cksum();
@@ -321,6 +427,23 @@ mod tests {
         let result = rewrite(&builder.into_inner().unwrap(), 700);
 
         assert!(matches!(result, Err(RelocationError::Outside(_))));
+    }
+
+    #[test]
+    fn acl_that_is_only_text_is_refused() {
+        let result_for = |acl: &str| {
+            let mut builder = Builder::new(Vec::new());
+            let records = [("SCHILY.acl.access", acl.as_bytes())];
+            builder.append_pax_extensions(records).unwrap();
+            append(&mut builder, Regular, "");
+            rewrite(&builder.into_inner().unwrap(), 700)
+        };
+
+        let plain = "user::rw-\ngroup::---\nother::---\n";
+        assert!(result_for(plain).is_ok());
+
+        let result = result_for(&format!("{plain}user:ann:rw-\nmask::rw-\n"));
+        assert!(matches!(result, Err(RelocationError::TextAcl(_))));
     }
 
     #[test]

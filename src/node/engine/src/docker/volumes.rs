@@ -2,6 +2,7 @@
 //!
 //! The agent may have no access to the engine's files, and it may be unable to pull an image. It
 //! therefore mounts a volume in a *helper container* of an empty image, which is never started.
+//! With that access, it reads the files itself, because the engine's archives lack attributes.
 //!
 //! A *copy* is a volume that was written from an archive, and that no task has used yet. The labels
 //! of a volume cannot change, so the name of the helper container records the [`CopyState`]. The
@@ -257,15 +258,16 @@ impl DockerEngine {
             },
         };
 
-        // A plugin has no directory while nothing mounts its volume, and a host path can be a file.
-        let walk = move || match Path::new(&directory) {
-            path if path.is_dir() => Survey::of(path, max_time),
-            _ => Survey::default(),
-        };
-        timeout(max_time + CALL_TIMEOUT, tokio::task::spawn_blocking(walk))
+        let walk = move || Survey::of(Path::new(&directory), max_time);
+        let survey = timeout(max_time + CALL_TIMEOUT, tokio::task::spawn_blocking(walk))
             .await
             .map_err(|_| OpError::TimedOut(format!("examining the files of volume {name}")))?
-            .map_err(refused)
+            .map_err(refused)?;
+
+        match self.namespace_for_files().await? {
+            Some(_) => Ok(survey),
+            None => Ok(survey.through_engine()),
+        }
     }
 
     /// Returns at least the containers that mount a volume. The engine cannot select by host path.

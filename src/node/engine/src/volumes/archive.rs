@@ -247,7 +247,7 @@ impl Entry {
         let mut take_record = |key| records.remove(key).unwrap_or_default();
 
         let name = first_non_empty([
-            &take_record("GNU.sparse.name"),
+            &take_record(super::sparse::NAME_KEY),
             &extensions.long_name,
             &take_record("path"),
             &header.path_bytes(),

@@ -14,18 +14,21 @@
 //!
 //! This file finds and removes volumes. `transfer` and `two_passes` copy them, and `bindings`
 //! detects lost data. `lineage` recognizes outdated copies. `standby` has the volumes with
-//! snapshots.
+//! snapshots. `tree` writes the archive of a directory, with its `attributes` and `sparse` files.
 
 mod adoption;
 mod archive;
+pub(crate) mod attributes;
 mod bindings;
 mod ledger;
 mod lineage;
 mod pre_copy;
 mod settings;
+pub(crate) mod sparse;
 mod standby;
 mod survey;
 mod transfer;
+mod tree;
 mod two_passes;
 
 pub use archive::{ArchiveError, check_archive_start};
@@ -50,10 +53,11 @@ use peer_model::ids::TaskId;
 use peer_model::nodes::disk::DiskSpace;
 use peer_model::spec::{Mount, MountKind};
 use peer_model::volumes::names::directory_of;
+use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -71,6 +75,16 @@ const COPY_LABEL: &str = "peer.volume.copy";
 
 /// The parts of a tar archive, as a driver reads them.
 pub(crate) type ArchiveStream = BoxStream<'static, Result<Bytes, OpError>>;
+
+/// The way in which the agent can read a volume.
+pub(crate) enum VolumeContent {
+    /// The agent has access to the files in this directory.
+    Directory(PathBuf),
+    /// The volume is one file of the host, whose name in an archive is `entry`.
+    File { path: PathBuf, entry: &'static str },
+    /// Only the engine has access. Its archive has no holes, ACLs or extended attributes.
+    Archive(ArchiveStream),
+}
 
 /// A named volume on one engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +106,15 @@ pub enum CopyState {
     Incomplete,
     /// The copy is complete and on disk, but no task has used it.
     Unused,
+}
+
+/// Whether the files of a volume can change while they are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Activity {
+    /// No container uses the volume.
+    Stopped,
+    /// A container may add and delete files.
+    InUse,
 }
 
 /// A container that mounts a volume.
@@ -423,6 +446,20 @@ pub(crate) fn flush(directory: &Path) -> io::Result<()> {
         _ => rustix::fs::sync(),
     }
     Ok(())
+}
+
+/// Deletes the directory `name` from the extracted archive in `root`, which keeps its time.
+pub(crate) fn remove_temporary_directory(root: &Path, name: &str) -> io::Result<()> {
+    let top = std::fs::File::open(root)?;
+    let modified = top.metadata()?.modified()?;
+
+    std::fs::remove_dir_all(root.join(name))?;
+    top.set_modified(modified)
+}
+
+pub(crate) fn random_number() -> Result<u64, OpError> {
+    let random = ring::rand::generate::<[u8; 8]>(&SystemRandom::new()).map_err(refused)?;
+    Ok(u64::from_le_bytes(random.expose()))
 }
 
 fn cancelled() -> OpError {

@@ -3,6 +3,7 @@
 //! The engine silently omits from an archive what it cannot read. The agent may have fewer rights
 //! than the engine, or no access to the directory at all, so all counts are lower bounds.
 
+use super::{attributes, sparse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -20,8 +21,12 @@ const MAX_PATH_CHARS: usize = 60;
 /// The result of a walk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Survey {
-    /// The space that a copy needs. A sparse file counts with its full size.
+    /// The space that a copy needs.
     pub bytes: u64,
+    /// The further space that a copy needs if it fills the holes of sparse files.
+    pub hole_bytes: u64,
+    /// A file with an ACL or an extended attribute that the engine's archive would lack.
+    pub file_with_attributes: Option<PathBuf>,
     /// The number of files and directories below the top directory, without sockets.
     pub entries: u64,
     /// The first files that cannot be read, each with the reason.
@@ -60,6 +65,13 @@ impl WalkState {
 impl Survey {
     /// Walks through `root` for at most `max_time`. Blocks.
     pub(crate) fn of(root: &Path, max_time: Duration) -> Self {
+        // A plugin has no directory while nothing mounts its volume, and a host path can be a file.
+        if !root.is_dir() {
+            let mut survey = Self::default();
+            survey.find_attributes(root);
+            return survey;
+        }
+
         let deadline = Instant::now() + max_time;
         let mut state = WalkState::default();
         let mut survey = Self::walk(root, &mut state, deadline);
@@ -73,11 +85,35 @@ impl Survey {
         survey
     }
 
+    /// Returns the result for an agent without access to the files, which reads the engine's archive.
+    pub(crate) fn through_engine(mut self) -> Self {
+        self.bytes = self
+            .bytes
+            .saturating_add(std::mem::take(&mut self.hole_bytes));
+
+        if let Some(path) = self.file_with_attributes.take() {
+            self.unreadable.push(format!(
+                "{path:?}: only an agent that runs as root beside a rootful engine without \
+                 userns-remap can read its ACL or extended attributes"
+            ));
+        }
+        self
+    }
+
+    /// Remembers the file at `path` if it is the first one with attributes.
+    fn find_attributes(&mut self, path: &Path) {
+        if self.file_with_attributes.is_none() && attributes::exceed_engine_archive(path) {
+            self.file_with_attributes = Some(path.to_owned());
+        }
+    }
+
     fn walk(root: &Path, state: &mut WalkState, deadline: Instant) -> Self {
         let mut survey = Self {
             last_change: root.metadata().ok().as_ref().map(change_time),
             ..Self::default()
         };
+        survey.find_attributes(root);
+
         state.directories.push(root.to_owned());
         while let Some(directory) = state.directories.pop() {
             let entries = match fs::read_dir(&directory) {
@@ -128,13 +164,22 @@ impl Survey {
             }
         }
 
+        if !metadata.is_symlink() {
+            self.find_attributes(&entry.path());
+        }
+
         if metadata.is_dir() {
             self.bytes = self.bytes.saturating_add(BLOCK_BYTES);
             state.directories.push(entry.path());
         } else if metadata.is_file() {
             // The hard links of a file share its blocks.
-            let bytes = metadata.len().next_multiple_of(BLOCK_BYTES) / metadata.nlink().max(1);
+            let share = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES) / metadata.nlink().max(1);
+            let bytes = share(sparse::allocated_bytes(&metadata).unwrap_or(metadata.len()));
             self.bytes = self.bytes.saturating_add(bytes);
+            self.hole_bytes = self
+                .hole_bytes
+                .saturating_add(share(metadata.len()) - bytes);
+
             File::open(entry.path())?;
         }
         Ok(())
@@ -182,11 +227,27 @@ mod tests {
 
         let survey = Survey::of(dir.path(), Duration::from_secs(60));
         let expected = Survey {
-            bytes: (1 << 20) + BLOCK_BYTES,
+            bytes: BLOCK_BYTES,
+            hole_bytes: 1 << 20,
             entries: 4,
             last_change: survey.last_change,
             ..Survey::default()
         };
         assert_eq!(survey, expected);
+        assert_eq!(survey.through_engine().bytes, (1 << 20) + BLOCK_BYTES);
+    }
+
+    #[test]
+    fn file_with_attribute_is_unreadable_only_through_the_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("photo");
+        fs::write(&file, "").unwrap();
+        rustix::fs::setxattr(&file, "user.type", b"png", rustix::fs::XattrFlags::empty()).unwrap();
+
+        for root in [dir.path(), &file] {
+            let survey = Survey::of(root, Duration::from_secs(60));
+            assert_eq!(survey.unreadable, [""; 0]);
+            assert!(survey.through_engine().unreadable[0].contains("photo"));
+        }
     }
 }

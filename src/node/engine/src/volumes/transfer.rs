@@ -5,9 +5,10 @@
 use super::archive::ArchiveScanner;
 use super::settings::VolumeSettings;
 use super::{
-    ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Survey, Volumes, cancelled, on_disk,
+    Activity, ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Survey, VolumeContent, Volumes,
+    cancelled, on_disk, tree,
 };
-use crate::{AnyEngine, refused};
+use crate::{AnyEngine, DockerEngine, refused};
 use futures_util::StreamExt;
 use hyper::body::Bytes;
 use peer_model::engine::OpError;
@@ -19,31 +20,57 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// How long the files of a volume are compared with its archive.
-pub(super) const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Volumes {
     /// Sends the content of an existing volume to `out` as a tar archive. Fails if `out` is closed
-    /// before the end. Returns the number of entries below the top directory.
-    pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<u64, OpError> {
+    /// before the end, or if the archive lacks a part of the volume.
+    pub async fn read(
+        &self,
+        name: &str,
+        activity: Activity,
+        out: mpsc::Sender<Bytes>,
+    ) -> Result<(), OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => {
-                let sent =
-                    async { forward_archive(engine.open_volume(name).await?, out).await }.await;
+                let sent = self.read_from_docker(engine, name, activity, out).await;
 
                 // The volume is closed after a failure too.
                 let closed = engine.close_volume(name).await;
-                let entries = sent?;
-                closed.map(|()| entries)
+                sent.and(closed)
             }
-            AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
+            AnyEngine::Demo(engine) => {
+                let archive = engine.open_volume(name).await?;
+                forward_archive(archive, out).await.map(drop)
+            }
         }
     }
 
-    /// Fails if the engine has omitted files from the archive that it has just produced. `entries`
-    /// is the result of [`Self::read`], or `None` if the files may have changed since then.
-    pub async fn check_archive(&self, name: &str, entries: Option<u64>) -> Result<(), OpError> {
-        let survey = self.survey(name, COMPARE_TIMEOUT).await?;
-        check_survey(name, survey, entries)
+    async fn read_from_docker(
+        &self,
+        engine: &DockerEngine,
+        name: &str,
+        activity: Activity,
+        out: mpsc::Sender<Bytes>,
+    ) -> Result<(), OpError> {
+        match engine.open_volume(name).await? {
+            VolumeContent::Directory(root) => {
+                tree::run(out, move |writer| {
+                    tree::write_directory(&root, activity, |_| None, writer)
+                })
+                .await
+            }
+            VolumeContent::File { path, entry } => {
+                tree::run(out, move |writer| tree::write_file(&path, entry, writer)).await
+            }
+            VolumeContent::Archive(archive) => {
+                let entries = forward_archive(archive, out).await?;
+
+                // The files of a volume in use can change, so their number cannot be compared.
+                let entries = (activity == Activity::Stopped).then_some(entries);
+                check_survey(name, self.survey(name, COMPARE_TIMEOUT).await?, entries)
+            }
+        }
     }
 
     /// Creates a volume from the tar archive in `input`. The volume must not exist. Its state is
@@ -100,9 +127,9 @@ impl Volumes {
         }
 
         let (sender, parts) = mpsc::channel(1);
-        let (read, written) =
-            tokio::join!(self.read(staged, sender), self.write(name, settings, parts));
-        written.and(read).map(drop)
+        let reading = self.read(staged, Activity::Stopped, sender);
+        let (read, written) = tokio::join!(reading, self.write(name, settings, parts));
+        written.and(read)
     }
 
     /// Records a new copy as incomplete. Returns `settings` with the label that identifies it.
@@ -158,12 +185,10 @@ impl Volumes {
     }
 }
 
-/// Fails if `survey` shows that an archive of the volume `name` with these `entries` is incomplete.
-pub(super) fn check_survey(
-    name: &str,
-    survey: Survey,
-    entries: Option<u64>,
-) -> Result<(), OpError> {
+/// Fails if `survey` shows that the engine's archive of the volume `name` is incomplete. `entries`
+/// is the number of its entries, unless the files may have changed.
+fn check_survey(name: &str, survey: Survey, entries: Option<u64>) -> Result<(), OpError> {
+    let survey = survey.through_engine();
     if !survey.unreadable.is_empty() {
         return Err(refused(format!(
             "volume {name} has files that cannot be read, so its archive is incomplete: {}",
@@ -196,7 +221,7 @@ fn stalled() -> OpError {
 }
 
 /// Sends an archive to `out`, and checks that it is complete. Returns the number of its entries.
-pub(super) async fn forward_archive(
+async fn forward_archive(
     mut archive: ArchiveStream,
     out: mpsc::Sender<Bytes>,
 ) -> Result<u64, OpError> {

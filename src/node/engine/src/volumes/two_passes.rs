@@ -4,7 +4,7 @@
 //! second sends the rest after they have stopped. Both form one tar archive.
 
 use super::pre_copy::{PreCopy, PreCopyRole};
-use super::{Volumes, flush, on_disk, pre_copy};
+use super::{Activity, Volumes, flush, on_disk, pre_copy, tree};
 use crate::docker::DockerEngine;
 use crate::{AnyEngine, refused};
 use hyper::body::Bytes;
@@ -50,7 +50,7 @@ impl Volumes {
         })
         .await?;
 
-        pre_copy::run(out, move |writer| {
+        tree::run(out, move |writer| {
             PreCopy::write(root, id, change_times, writer)
         })
         .await
@@ -67,17 +67,16 @@ impl Volumes {
         let engine = self.docker()?;
         let has_access = engine.file_access_obstacle().await?.is_none();
         if has_access && engine.sees_same_directory(name).await? {
-            return pre_copy::run(out, |writer| pre_copy.finish(writer)).await;
+            return tree::run(out, |writer| pre_copy.finish(writer)).await;
         }
 
         tracing::warn!(
             volume = name,
-            "cannot find the files of a volume; copying all of them through the engine"
+            "cannot find the pre-copied files of a volume; copying all of them again"
         );
-        pre_copy::run(out.clone(), |writer| pre_copy.discard(writer)).await?;
+        tree::run(out.clone(), |writer| pre_copy.discard(writer)).await?;
 
-        let entries = self.read(name, out).await?;
-        self.check_archive(name, Some(entries)).await
+        self.read(name, Activity::Stopped, out).await
     }
 
     /// Flushes a received pre-copy, so that [`Self::complete_copy`] has little left to flush.

@@ -59,8 +59,6 @@ pub struct State {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MountPoint {
-    #[serde(rename = "Type")]
-    pub kind: String,
     pub destination: String,
 }
 

@@ -21,12 +21,12 @@ use crate::volumes::Endpoint;
 use crate::{Selection, Snapshot, SnapshotScope, Upload};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
-use paths::{check_has_most_data, check_not_empty, image_volumes, volume_path};
+use paths::{check_is_mounted, check_not_empty};
 use peer_core::io::{Request, RequestError, RunSignal};
 use peer_core::view::TaskView;
 use peer_model::backups::RepositoryRequest;
 use peer_model::ids::ServiceId;
-use peer_model::spec::{DUMP_VOLUME_LABEL, DumpedVolume};
+use peer_model::spec::{ContainerSpec, DUMP_VOLUME_LABEL, DumpedVolume};
 use peer_model::tasks::TaskPhase;
 use peer_restic::Download;
 use ready::wait_for_port;
@@ -68,11 +68,8 @@ pub enum LoadError {
         "the service has no volume at {0}: set the label {DUMP_VOLUME_LABEL} to the path of its data"
     )]
     NoVolume(String),
-    #[error(
-        "most of the loaded data is in the image's volume at {found}, and not at {expected}: set \
-         the label {DUMP_VOLUME_LABEL} to the paths that the dump stands for"
-    )]
-    DataElsewhere { expected: String, found: String },
+    #[error("the service was updated during the load: repeat this command")]
+    Updated,
     #[error(
         "{0} is still empty after the restore command: correct that command, or set the label \
          {DUMP_VOLUME_LABEL} to the path of the data"
@@ -87,8 +84,8 @@ pub struct LoadPlan {
     pub restore_command: String,
     /// The volumes whose data is in the dump.
     pub volumes: Vec<DumpedVolume>,
-    /// True if a label names those volumes.
-    pub is_labelled: bool,
+    /// The container that loads the dump. The service's next task must run the same one.
+    pub loader: ContainerSpec,
 }
 
 /// The job of a new instance. [`Self::remove`] must follow.
@@ -159,23 +156,16 @@ impl Instance {
         let container = TaskContainer::of_task(&task, node, &self.context).await?;
         let inspected = container.inspect().await?;
 
-        let of_image = image_volumes(&inspected, &task);
         let mut paths = BTreeMap::new();
         for volume in &plan.volumes {
-            let path = volume_path(volume, &inspected, &of_image)?;
-            paths.insert(volume.name.clone(), path);
+            check_is_mounted(&volume.path, &inspected)?;
+            paths.insert(volume.name.clone(), volume.path.clone());
         }
 
         wait_for_port(&container, &inspected).await?;
         let loading = TaskCommand::feed(&container, &plan.restore_command, dump, sent);
         loading.await.map_err(LoadError::RestoreCommand)?;
 
-        // No label names the volumes, so check that the data went where it was expected.
-        if !plan.is_labelled {
-            for path in paths.values() {
-                check_has_most_data(&container, path, &of_image).await?;
-            }
-        }
         // Stop the instance before its files are read, so that they are complete and consistent.
         self.stop(&container).await?;
         check_not_empty(&container, &paths).await?;

@@ -1,4 +1,6 @@
 //! Notes about data that has no backup. They are not problems, because another tool may save it.
+//!
+//! Once the cluster has a repository, the data of services is the subject of a condition instead.
 
 use super::systems::NOTE_SEVERITY;
 use crate::Snapshot;
@@ -10,17 +12,12 @@ const MAX_NAMES: usize = 50;
 /// Returns the notes about the bound volumes, and about the cluster's own backup.
 pub async fn notes(snapshot: &Snapshot, repositories: &[Repo]) -> Vec<Finding> {
     let mut without_backup = Vec::new();
-    let mut without_schedule = Vec::new();
     for view in &snapshot.volumes {
-        let name = view.binding.name.as_str();
-        match view
-            .backup
-            .as_ref()
-            .filter(|status| status.success.is_some())
-        {
-            None => without_backup.push(name),
-            Some(status) if status.schedule.is_none() => without_schedule.push(name),
-            Some(_) => {}
+        let has_backup = view.backup.as_ref().is_some_and(|it| it.success.is_some());
+        let is_left_to_condition = !repositories.is_empty() && !view.services.is_empty();
+
+        if !has_backup && !is_left_to_condition {
+            without_backup.push(view.binding.name.as_str());
         }
     }
 
@@ -28,15 +25,6 @@ pub async fn notes(snapshot: &Snapshot, repositories: &[Repo]) -> Vec<Finding> {
     if !without_backup.is_empty() {
         let problem = format!("these volumes have no backup: {}", list(&without_backup));
         notes.push(note(problem, first_step(repositories).await));
-    }
-    if !without_schedule.is_empty() {
-        notes.push(note(
-            format!(
-                "these volumes have only manual backups: {}",
-                list(&without_schedule)
-            ),
-            "set the service labels peer.backup.repo and peer.backup.schedule".to_owned(),
-        ));
     }
 
     if let Some(first) = repositories.first()

@@ -190,8 +190,8 @@ async fn check_engine(socket: &Path) -> Result<Vec<Finding>, Finding> {
         findings.push(Finding::error(
             Check::Disk,
             format!("the node is {}", space.describe_pressure()),
-            "see what uses the space with `docker system df`, and free it, for example with \
-             `docker image prune -a` and `docker builder prune -a`",
+            "see what uses the space with `docker system df -v`; `docker builder prune -a` frees \
+             the build cache",
         ));
     }
 

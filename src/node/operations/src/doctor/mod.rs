@@ -7,6 +7,7 @@
 //! - `units` checks the systemd units of a machine.
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
 //! - `backups` adds notes about the data that has no backup, and `moves` about slow moves.
+//! - `disks` adds notes with the largest volumes of the nodes that are short of space.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 //! - [`hosts`] checks that the hosts of the routes lead to the cluster.
@@ -14,6 +15,7 @@
 
 mod backups;
 mod cluster;
+mod disks;
 mod engine;
 #[cfg(target_os = "linux")]
 mod firewall;
@@ -97,16 +99,18 @@ async fn check_cluster(
     volumes: &Coordinator,
     snapshot: &Snapshot,
 ) -> Result<(cluster::Reports, Vec<Finding>), RequestError> {
-    let (reports, network, host_findings, move_notes) = tokio::join!(
+    let (reports, network, host_findings, move_notes, disk_notes) = tokio::join!(
         check_nodes(checks, snapshot, |_| true),
         networks::check::probe_all(routers, snapshot),
         checks.check_hosts(),
-        moves::notes(volumes, snapshot)
+        moves::notes(volumes, snapshot),
+        disks::notes(volumes, snapshot)
     );
 
     let mut findings = node_findings_and_conditions(snapshot, &reports);
     findings.extend(host_findings);
     findings.extend(move_notes);
+    findings.extend(disk_notes);
 
     let repositories = volumes
         .agent

@@ -3,9 +3,12 @@
 use super::VolumeError;
 use super::locks::NameLocks;
 use super::protocol::{Endpoint, Message, Request, VolumeNodes};
-use crate::AgentHandle;
 use crate::agent_handle::as_current_client;
+use crate::{AgentHandle, SnapshotScope};
+use peer_core::view::NodeView;
 use peer_io_util::task;
+use peer_model::ids::NodeId;
+use peer_model::wire::version::Feature;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +40,12 @@ impl Coordinator {
         })
     }
 
+    /// Returns true if `node` accepts the requests that this release has added.
+    pub(super) async fn has_latest_protocol(&self, node: NodeId) -> Result<bool, VolumeError> {
+        let snapshot = self.agent.snapshot(SnapshotScope::NODES).await?;
+        Ok(snapshot.node(node).is_some_and(has_latest_protocol))
+    }
+
     /// Runs `task` in the background, with the current request's client and span, until the agent
     /// stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -48,6 +57,12 @@ impl Coordinator {
                 .in_current_span(),
         );
     }
+}
+
+/// Returns true if the agent of `node` supports all that this release has added.
+pub(super) fn has_latest_protocol(node: &NodeView) -> bool {
+    let description = node.description.as_ref();
+    description.is_some_and(|description| description.protocol.max >= Feature::LATEST.since)
 }
 
 /// Sends a request that copies no data, and returns its response.

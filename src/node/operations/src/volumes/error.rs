@@ -243,6 +243,15 @@ pub enum VolumeError {
         host: String,
         reason: String,
     },
+    #[error(
+        "volume {volume} is now bound to {host}, but that node has not promoted its standby, so \
+         the task waits; the node keeps trying: {cause}"
+    )]
+    NotPromoted {
+        volume: String,
+        host: String,
+        cause: Box<VolumeError>,
+    },
     #[error("the standby has no disk space for the snapshot")]
     StandbyFull,
     #[error("its bindings name another primary, epoch or standby")]

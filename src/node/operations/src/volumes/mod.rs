@@ -25,7 +25,7 @@ mod locks;
 pub(crate) mod placement;
 pub(crate) mod protocol;
 mod server;
-mod space;
+pub(crate) mod space;
 mod standby;
 pub mod transfer;
 

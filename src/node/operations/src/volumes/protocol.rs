@@ -125,6 +125,16 @@ pub enum Request {
     /// Lets `name` stand for the anonymous volume `engine_name` of a task of Swarm. The response is
     /// an empty [`Message::Volumes`].
     Adopt { name: String, engine_name: String },
+    /// Like [`Request::Replace`], but fails if one of the `outdated` volumes is no longer the
+    /// unchanged copy that an earlier move has left. It needs protocol version 7.
+    ReplaceOutdated {
+        writes: Vec<WriteRequest>,
+        outdated: Vec<String>,
+    },
+    /// Requests [`Message::Losses`] for the volumes of a failover, each with the version of its
+    /// binding before that. The server waits for the new bindings, and fails unless it can promote
+    /// its standby. It needs protocol version 7.
+    Promote(Vec<(String, Hlc)>),
 }
 
 /// The parameters of [`Request::Snapshot`]. The server rejects them unless its bindings have the
@@ -527,7 +537,7 @@ mod tests {
                     hold: Some(Hlc(1_002)),
                 },
             ),
-            ("Write", Request::Write(write)),
+            ("Write", Request::Write(write.clone())),
             ("Commit", Request::Commit("data".into())),
             ("Losses", Request::Losses),
             ("Measure", Request::Measure("data".into())),
@@ -578,6 +588,17 @@ mod tests {
                         is_outdated: true,
                     },
                 ),
+            ),
+            (
+                "ReplaceOutdated",
+                Request::ReplaceOutdated {
+                    writes: vec![write],
+                    outdated: vec!["data".into()],
+                },
+            ),
+            (
+                "Promote",
+                Request::Promote(vec![("data".into(), Hlc(1_014))]),
             ),
         ];
         let user = VolumeUser {

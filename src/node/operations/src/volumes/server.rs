@@ -4,7 +4,7 @@
 //! and cleans up before it releases the volume's lock.
 //!
 //! `read` sends the archive of a volume, and `write` receives one. `snapshots` sends those of a
-//! standby volume.
+//! standby volume, and `promotion` completes its failover.
 //!
 //! # Terms
 //!
@@ -15,10 +15,12 @@
 //! - A *staged* copy is written under a temporary name, and replaces the volume when complete.
 //! - A *pre-copy* is a first pass over the files. Its hold lets the tasks run.
 
+mod promotion;
 mod read;
 mod snapshots;
 mod write;
 
+use super::coordinator::has_latest_protocol;
 use super::locks::NameGuard;
 use super::protocol::{
     Connection, Message, MessageReader, MessageWriter, Request, Usage, WriteRequest,
@@ -27,6 +29,7 @@ use super::protocol::{
 use super::space::MEASURE_TIME;
 use super::{VolumeError, VolumeService};
 use peer_api_types::{AnonymousVolumes, SwarmVolume};
+use crate::SnapshotScope;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
 use peer_model::backups::RepositoryAccess;
@@ -168,14 +171,7 @@ impl Session<'_> {
             }
             Request::Losses => Ok(Message::Losses(self.service.check_bound_volumes().await?)),
             Request::OpenRepository { access, id } => open_repository(access, &id).await,
-            Request::Measure(name) => {
-                let survey = volumes.survey(&name, MEASURE_TIME).await?;
-                Ok(Message::Usage(Usage {
-                    volume_bytes: survey.bytes,
-                    unreadable: survey.unreadable,
-                    space: volumes.space(&name).await,
-                }))
-            }
+            Request::Measure(name) => self.measure(&name).await.map(Message::Usage),
             Request::Lineage(name) => Ok(Message::Lineage(
                 volumes.lineage(&name, MEASURE_TIME).await?,
             )),
@@ -218,15 +214,38 @@ impl Session<'_> {
                 self.write(&request, reader).await
             }
             Request::Replace(requests) => {
-                self.replace(&requests).await?;
+                self.replace(&requests, &[]).await?;
                 Ok(acknowledgement())
             }
+            Request::ReplaceOutdated { writes, outdated } => {
+                self.replace(&writes, &outdated).await?;
+                Ok(acknowledgement())
+            }
+            Request::Promote(volumes) => self.promote(&volumes).await.map(Message::Losses),
             Request::Unstage(name) => {
                 let _guard = self.lock(&name).await?;
                 discard(volumes, &staged_name(&name)).await;
                 Ok(acknowledgement())
             }
         }
+    }
+
+    async fn measure(&self, name: &str) -> Result<Usage, VolumeError> {
+        let volumes = &self.service.volumes;
+        let survey = volumes.survey(name, MEASURE_TIME).await?;
+
+        // The destination may run an earlier release, which fills the holes of sparse files.
+        let cluster = self.service.agent.snapshot(SnapshotScope::NODES).await?;
+        let mut volume_bytes = survey.bytes;
+        if !cluster.nodes.iter().all(has_latest_protocol) {
+            volume_bytes = volume_bytes.saturating_add(survey.hole_bytes);
+        }
+
+        Ok(Usage {
+            volume_bytes,
+            unreadable: survey.unreadable,
+            space: volumes.space(name).await,
+        })
     }
 
     /// Waits until no other request reads or writes the volume `name`, and locks it.

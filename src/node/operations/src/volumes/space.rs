@@ -94,7 +94,8 @@ impl SpacePlan {
     }
 }
 
-async fn measure(
+/// Returns the size of the volume `name` on `node`, and the space there.
+pub async fn measure(
     coordinator: &Coordinator,
     node: &Endpoint,
     name: &str,

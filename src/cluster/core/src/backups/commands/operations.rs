@@ -117,7 +117,7 @@ pub(super) fn start_load(
 
     let dumped = scope.dumped.into_iter().flatten();
     let load = DumpLoad {
-        paths: dumped.filter_map(|volume| volume.path).collect(),
+        paths: dumped.map(|volume| volume.path).collect(),
     };
     ServiceValidator::new(cluster).start_load(scope.service, &load, now)
 }

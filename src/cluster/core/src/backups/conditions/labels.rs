@@ -9,11 +9,11 @@ use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::services::Service;
 use peer_model::spec::{Consistency, DUMP_VOLUME_LABEL, ServiceSpec};
-use peer_model::tasks::TaskPhase;
+use peer_model::tasks::{Slot, TaskPhase};
 use peer_store::Store;
 use std::collections::BTreeMap;
 
-/// Reports a policy that is misplaced, names no existing repository or covers no volume, or whose
+/// Reports a policy that is misplaced, names no existing repository or leaves out data, or whose
 /// dump stands for no known volume.
 pub(super) fn misconfiguration(
     query: &Query<'_>,
@@ -50,9 +50,25 @@ pub(super) fn misconfiguration(
             kind,
             subject,
             "nothing is backed up, because backups cover only bound volumes, and the service has \
-             none",
+             none that is not excluded",
             "use a volume with one replica, or with `{{.Task.Slot}}` in its name, or remove the \
              peer.backup labels",
+        ));
+    }
+
+    let paths = Vec::from_iter(spec.paths_without_backup());
+    if !paths.is_empty() {
+        return Some(Condition::error(
+            kind,
+            subject,
+            format!(
+                "its data at {} is not backed up, because it has no bound volume of its own",
+                paths.join(" and ")
+            ),
+            format!(
+                "give it a local volume, or back it up in another way and set the label {}",
+                spec.exclusion_label()
+            ),
         ));
     }
 
@@ -61,7 +77,9 @@ pub(super) fn misconfiguration(
     // apply to a service that has separate data under that name, so no backup covers that data.
     for claim in spec.plain_claims().iter().filter(|claim| claim.binds()) {
         let binding = store.volume(&claim.name);
-        if binding.is_some_and(|binding| !binding.applies_to(service.id)) {
+        let is_excluded =
+            spec.excludes_from_backups(&claim.name, service.public_id(), Slot::Replica(1));
+        if binding.is_some_and(|binding| !binding.applies_to(service.id)) && !is_excluded {
             return Some(Condition::error(
                 kind,
                 subject,

@@ -8,9 +8,11 @@ use super::{services, volumes_by_slot};
 use crate::cluster::ClusterState;
 use peer_model::backups::{BackupJob, Target};
 use peer_model::ids::ServiceId;
+use peer_model::jobs::PreStartState;
 use peer_model::services::Service;
 use peer_model::spec::{
-    BackupPolicy, Consistency, DUMP_VOLUME_LABEL, DumpedVolume, RESTORE_COMMAND_LABEL, ServiceSpec,
+    BackupPolicy, Consistency, ContainerSpec, DUMP_VOLUME_LABEL, DumpedVolume,
+    RESTORE_COMMAND_LABEL, ServiceSpec,
 };
 
 /// How one slot of a service relates to its dump.
@@ -24,6 +26,9 @@ pub struct DumpScope {
     pub policy: BackupPolicy,
     /// The volumes whose data is in the dump. `None` if the labels do not settle that.
     pub dumped: Option<Vec<DumpedVolume>>,
+    /// The container that loads a dump: that of the current revision. `None` while the service's
+    /// next task would run another one, which might be unable to read the loaded files.
+    pub loader: Option<ContainerSpec>,
 }
 
 impl DumpScope {
@@ -71,7 +76,26 @@ fn dump_scope_in(
         service_name: service.name.clone(),
         policy: policy.clone(),
         dumped: spec.dumped_volumes(service.public_id(), slot, &volumes),
+        loader: (!is_update_held_back(service, spec, cluster)).then(|| spec.task.container.clone()),
     })
+}
+
+/// Returns true if new tasks run another container than that of the current `spec`, because its
+/// update is paused or waits for its pre-start hook.
+fn is_update_held_back(service: &Service, spec: &ServiceSpec, cluster: &ClusterState) -> bool {
+    let store = &cluster.store;
+
+    let earlier = if store.pre_start_state(service) == PreStartState::Passed {
+        store
+            .rollout(service.id)
+            .filter(|rollout| rollout.to == service.current && rollout.state.is_paused())
+            .and_then(|rollout| rollout.from)
+    } else {
+        service.previous
+    };
+
+    let earlier = earlier.and_then(|revision| cluster.specs.get(revision));
+    earlier.is_some_and(|earlier| earlier.task.container != spec.task.container)
 }
 
 /// What a backup stores for one target.
@@ -79,7 +103,7 @@ fn dump_scope_in(
 pub enum Snapshots {
     /// One snapshot in this mode.
     One(Consistency),
-    /// The dump and a live copy, because it is unknown whether the dump has the volume's data.
+    /// The dump and a live copy, because the labels name no volume whose data is in the dump.
     DumpAndCopy,
 }
 
@@ -93,9 +117,11 @@ impl Snapshots {
 
         let owner = services(cluster).find(|(service, _)| Some(service.id) == job.service);
         match owner.and_then(|(service, spec)| dump_scope_in(service, spec, name, cluster)) {
+            Some(scope) if scope.dumped.as_ref().is_none_or(Vec::is_empty) => Self::DumpAndCopy,
             Some(scope) if scope.excludes(name) => Self::One(Consistency::Live),
-            Some(DumpScope { dumped: None, .. }) => Self::DumpAndCopy,
-            Some(_) | None => Self::One(Consistency::Dump),
+            Some(_) => Self::One(Consistency::Dump),
+            // The labels were removed after the backup was queued.
+            None => Self::DumpAndCopy,
         }
     }
 

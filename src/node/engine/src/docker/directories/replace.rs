@@ -6,11 +6,13 @@ use super::{FILE_ENTRY, MODE_DIRECTORY, MODE_SYMLINK, PathState, mount_at, mount
 use crate::docker::volumes::MOUNT_DIR;
 use crate::docker::{DockerEngine, to_op_error};
 use crate::refused;
-use crate::volumes::{ArchiveStream, DISK_TIMEOUT};
+use crate::volumes::{ArchiveStream, DISK_TIMEOUT, on_disk};
 use bollard::models::{HostConfig, MountBindOptions};
 use bollard::query_parameters::UploadToContainerOptionsBuilder;
 use futures_util::StreamExt;
 use peer_model::engine::OpError;
+use std::path::Path;
+use std::{fs, io};
 use tar::EntryType;
 
 impl DockerEngine {
@@ -92,6 +94,11 @@ impl DockerEngine {
             return Ok(());
         }
 
+        // A rename keeps the file's attributes and holes, which the engine's archive would lack.
+        if let Some(directory) = self.reach_path(path, writer, "").await? {
+            return on_disk("placing the file", move || unwrap_by_rename(&directory)).await;
+        }
+
         // The reader's mount keeps the file's content while its directory is replaced.
         let (parent, name) = split(path);
         let renamed = format!("/{MOUNT_DIR}/{name}");
@@ -109,7 +116,7 @@ impl DockerEngine {
         // The reader's mount exists only from its first response on.
         let first = archive.next().await.transpose()?;
         let parts = futures_util::stream::iter(first.map(Ok)).chain(archive);
-        let body = bollard::body_try_stream(parts.map(|part| part.map_err(std::io::Error::other)));
+        let body = bollard::body_try_stream(parts.map(|part| part.map_err(io::Error::other)));
 
         let options = UploadToContainerOptionsBuilder::default()
             .path(&format!("/{MOUNT_DIR}"))
@@ -120,6 +127,15 @@ impl DockerEngine {
             .await;
         uploaded.map_err(|error| to_op_error(&error))
     }
+}
+
+/// Replaces `directory` with its only entry, [`FILE_ENTRY`]. Blocks.
+fn unwrap_by_rename(directory: &Path) -> io::Result<()> {
+    let beside = directory.with_added_extension(FILE_ENTRY);
+
+    fs::rename(directory.join(FILE_ENTRY), &beside)?;
+    fs::remove_dir(directory)?;
+    fs::rename(beside, directory)
 }
 
 /// Like [`mount_existing`], but without the file systems that are mounted below `path`.

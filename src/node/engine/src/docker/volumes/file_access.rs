@@ -1,20 +1,22 @@
-//! Checks of whether the agent can use the files of volumes directly, as a pre-copy does.
+//! Checks of whether the agent can use the files of volumes directly.
 //!
 //! An *obstacle* is the reason why it cannot, as a text for the operator.
 //!
 //! A *pre-copy* sends a volume's large files to another node while its tasks still run.
 
+use super::standby::location_of;
 use super::{MOUNT_DIR, reader_name};
 use crate::docker::remount::mount_points;
-use crate::docker::{CALL_TIMEOUT, DockerEngine};
+use crate::docker::{CALL_TIMEOUT, DockerEngine, to_op_error};
 use crate::refused;
-use crate::volumes::on_disk;
+use crate::volumes::{EngineNamespace, on_disk};
 use bollard::models::SystemInfo;
 use bollard::query_parameters::ContainerArchiveInfoOptionsBuilder;
+use jiff::Timestamp;
 use peer_model::engine::OpError;
+use peer_model::volumes::names::directory_of;
 use peer_model::volumes::standby::CopyId;
 use std::fs::{File, TryLockError};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 impl DockerEngine {
@@ -41,38 +43,107 @@ impl DockerEngine {
     }
 
     /// Returns whether the agent finds the files of an unused volume at the engine's path.
-    ///
-    /// The two may have different mounts. The modification time in nanoseconds reveals that.
     pub(crate) async fn sees_same_directory(&self, name: &str) -> Result<bool, OpError> {
         let directory = self.volume_directory(name).await?;
-        let reading = on_disk("examining the volume", move || directory.metadata());
-        let Ok(own) = reading.await else {
+
+        self.create_reader(name).await?;
+        let is_same = self
+            .is_mounted_file(&reader_name(name), "", &directory)
+            .await;
+        self.close_volume(name).await?;
+        is_same
+    }
+
+    /// Returns the engine's mount namespace if the agent can use the files in it, with the owners
+    /// that a container sees. Unlike the agent's own, it has all mounts, and they are writable.
+    pub(super) async fn namespace_for_files(&self) -> Result<Option<EngineNamespace>, OpError> {
+        if !cfg!(target_os = "linux") || !rustix::process::geteuid().is_root() {
+            return Ok(None);
+        }
+
+        let namespace = self.namespace().await?;
+        Ok((namespace.pid != 0 && !namespace.has_user_namespace).then_some(namespace))
+    }
+
+    /// Returns the agent's path of the volume `name`, if the agent has access to its files. `helper`
+    /// must mount the volume at `entry` in [`MOUNT_DIR`], which is empty for that directory itself.
+    pub(in crate::docker) async fn reach_volume(
+        &self,
+        name: &str,
+        helper: &str,
+        entry: &str,
+    ) -> Result<Option<PathBuf>, OpError> {
+        let location = match directory_of(name) {
+            Some(path) => path,
+            None => {
+                let client = self.client(CALL_TIMEOUT)?;
+                let volume = client.inspect_volume(&self.engine_name(name)).await;
+                location_of(&volume.map_err(|error| to_op_error(&error))?).to_owned()
+            }
+        };
+        self.reach_path(&location, helper, entry).await
+    }
+
+    /// Like [`Self::reach_volume`], for the engine's path `location`.
+    pub(in crate::docker) async fn reach_path(
+        &self,
+        location: &str,
+        helper: &str,
+        entry: &str,
+    ) -> Result<Option<PathBuf>, OpError> {
+        let Some(namespace) = self.namespace_for_files().await? else {
+            return Ok(None);
+        };
+
+        let path = namespace.reach(Path::new(location));
+        let is_same = self.is_mounted_file(helper, entry, &path).await?;
+        Ok(is_same.then_some(path))
+    }
+
+    /// Returns whether `path` is the file that `helper` has at `entry` in [`MOUNT_DIR`].
+    ///
+    /// The agent and the engine may have different mounts. The modification time in nanoseconds
+    /// reveals that.
+    async fn is_mounted_file(
+        &self,
+        helper: &str,
+        entry: &str,
+        path: &Path,
+    ) -> Result<bool, OpError> {
+        let in_helper = format!("/{MOUNT_DIR}/{entry}");
+        let options = ContainerArchiveInfoOptionsBuilder::default()
+            .path(in_helper.trim_end_matches('/'))
+            .build();
+        let client = self.client(CALL_TIMEOUT)?;
+
+        // The engine creates a missing host directory only during its call, so `before` can fail.
+        let before = modification_time(path).await;
+        let info = client
+            .get_container_archive_info(helper, Some(options))
+            .await;
+        let Some(after) = modification_time(path).await else {
             return Ok(false);
         };
 
-        // The reader is a container that mounts the volume and never runs. It shows the directory
-        // as the engine sees it.
-        self.create_reader(name).await?;
-        let options = ContainerArchiveInfoOptionsBuilder::default()
-            .path(&format!("/{MOUNT_DIR}"))
-            .build();
-        let info = self
-            .client(CALL_TIMEOUT)?
-            .get_container_archive_info(&reader_name(name), Some(options))
-            .await;
-        self.close_volume(name).await?;
+        let text = info.map_err(|error| to_op_error(&error))?.modification_time;
+        let engine_time = text.and_then(|text| text.parse::<Timestamp>().ok());
 
-        let text = info.ok().and_then(|info| info.modification_time);
-        let engine_time = text.and_then(|text| text.parse::<jiff::Timestamp>().ok());
-        let own_time =
-            jiff::Timestamp::new(own.mtime(), own.mtime_nsec() as i32).map_err(refused)?;
-        Ok(engine_time == Some(own_time))
+        // A running task may have changed the file between the measurements.
+        let own_times = before.unwrap_or(after).min(after)..=after;
+        Ok(engine_time.is_some_and(|time| own_times.contains(&time)))
     }
 
     /// Returns the engine's path of all volumes.
     pub(crate) async fn directory_of_volumes(&self) -> Result<PathBuf, OpError> {
         volumes_path(&self.system_info().await?)
     }
+}
+
+/// Returns when the file at `path` was modified, if the agent can find it.
+async fn modification_time(path: &Path) -> Option<Timestamp> {
+    let path = path.to_owned();
+    let reading = on_disk("examining the volume", move || path.metadata()?.modified());
+    reading.await.ok()?.try_into().ok()
 }
 
 /// Returns the path of all volumes of the engine that has reported `info`.

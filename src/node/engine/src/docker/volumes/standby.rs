@@ -1,10 +1,8 @@
 //! The engine's part in the copies of standby volumes.
 
-use super::{MOUNT_DIR, reader_name};
-use crate::docker::directories::mount_existing;
 use crate::docker::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
 use crate::refused;
-use crate::volumes::{ArchiveStream, COPIES_DIRECTORY, EngineNamespace, VolumeSettings};
+use crate::volumes::{COPIES_DIRECTORY, EngineNamespace, VolumeSettings};
 use bollard::models::{Volume, VolumeCreateRequest};
 use peer_model::engine::OpError;
 use peer_model::volumes::standby::CopyId;
@@ -56,6 +54,19 @@ pub(crate) fn bind_settings(directory: &Path, access: BindAccess) -> VolumeSetti
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .into(),
         ..VolumeSettings::default()
+    }
+}
+
+/// Returns the engine's path of a volume's files: the directory that it binds, or else its own.
+pub(super) fn location_of(volume: &Volume) -> &str {
+    let flags = volume.options.get(FLAGS_OPTION).map_or("", String::as_str);
+    let is_bind = flags
+        .split(',')
+        .any(|flag| matches!(flag, "bind" | "rbind"));
+
+    match volume.options.get(DEVICE_OPTION) {
+        Some(directory) if is_bind => directory,
+        _ => &volume.mountpoint,
     }
 }
 
@@ -124,18 +135,5 @@ impl DockerEngine {
             volume.options.clear();
         }
         Ok(volume)
-    }
-
-    /// Starts to read a directory that stands for `volume`. [`Self::close_volume`] must follow.
-    pub(crate) async fn open_directory(
-        &self,
-        volume: &str,
-        directory: &Path,
-    ) -> Result<ArchiveStream, OpError> {
-        let reader = reader_name(volume);
-        let mount = mount_existing(&directory.to_string_lossy());
-
-        self.create_helper_named(&reader, mount).await?;
-        self.download(&reader, &format!("/{MOUNT_DIR}/."))
     }
 }

@@ -1,10 +1,14 @@
 //! Reading a volume as an archive, and writing an archive into a new copy.
 
 use super::{MOUNT_DIR, helper_name, reader_name};
+use crate::docker::destination::Destination;
 use crate::docker::relocation::relocate;
 use crate::docker::{CALL_TIMEOUT, DockerEngine, directories, to_op_error};
 use crate::refused;
-use crate::volumes::{ArchiveStream, CopyState, DISK_TIMEOUT, VolumeSettings, flush, on_disk};
+use crate::volumes::{
+    ArchiveStream, CopyState, DISK_TIMEOUT, VolumeContent, VolumeSettings, flush, on_disk,
+    random_number,
+};
 use bollard::models::{
     HostConfig, Mount, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
 };
@@ -23,17 +27,29 @@ use tokio::sync::mpsc;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3_600);
 impl DockerEngine {
     /// Starts to read a volume. [`Self::close_volume`] must follow.
-    pub(crate) async fn open_volume(&self, name: &str) -> Result<ArchiveStream, OpError> {
-        self.create_reader(name).await?;
-        self.download(&reader_name(name), &format!("/{MOUNT_DIR}/."))
+    pub(crate) async fn open_volume(&self, name: &str) -> Result<VolumeContent, OpError> {
+        let reader = reader_name(name);
+        let file_entry = self.create_reader(name).await?;
+        let path = self.reach_volume(name, &reader, file_entry.unwrap_or_default());
+
+        Ok(match (path.await?, file_entry) {
+            (Some(path), Some(entry)) => VolumeContent::File { path, entry },
+            (Some(path), None) => VolumeContent::Directory(path),
+            (None, _) => {
+                VolumeContent::Archive(self.download(&reader, &format!("/{MOUNT_DIR}/."))?)
+            }
+        })
     }
 
-    pub(crate) async fn create_reader(&self, name: &str) -> Result<(), OpError> {
-        let mount = match directory_of(name) {
+    /// Creates the reader of a volume. If that is one file, returns its name in [`MOUNT_DIR`].
+    pub(crate) async fn create_reader(&self, name: &str) -> Result<Option<&'static str>, OpError> {
+        let (mount, file_entry) = match directory_of(name) {
             Some(path) => self.mount_for_reading(&path).await?,
-            None => mount_volume(&self.engine_name(name), None),
+            None => (mount_volume(&self.engine_name(name), None), None),
         };
-        self.create_helper_named(&reader_name(name), mount).await
+
+        self.create_helper_named(&reader_name(name), mount).await?;
+        Ok(file_entry)
     }
 
     /// Returns the archive of a path in a helper container.
@@ -75,18 +91,30 @@ impl DockerEngine {
         name: &str,
         parts: mpsc::Receiver<Bytes>,
     ) -> Result<(), OpError> {
+        let helper = helper_name(name, Some(CopyState::Incomplete));
+        let id = random_number()?;
+        let root = self.reach_volume(name, &helper, "").await?;
+        let destination = root.map(|root| Destination::new(root, id));
+
         let (sender, mut relocated) = mpsc::channel(1);
         let body = stream::poll_fn(move |context| relocated.poll_recv(context));
 
         let options = UploadToContainerOptionsBuilder::default().path("/").build();
-        let helper = helper_name(name, Some(CopyState::Incomplete));
         let client = self.client(UPLOAD_TIMEOUT)?;
         let uploading = client
             .upload_to_container(&helper, Some(options), bollard::body_stream(body))
             .map_err(|error| to_op_error(&error));
 
-        future::try_join(relocate(parts, sender).map_err(refused), uploading).await?;
-        Ok(())
+        let (destination, ()) =
+            future::try_join(relocate(parts, sender, destination), uploading).await?;
+
+        let Some(destination) = destination else {
+            return Ok(());
+        };
+        on_disk("completing the files of the copy", move || {
+            destination.finish()
+        })
+        .await
     }
 
     /// Extracts one entry without content at the root of a helper container.

@@ -16,26 +16,17 @@
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests;
-mod walk;
-mod writer;
 
-use super::{STALL_TIMEOUT, cancelled};
-use crate::refused;
-use hyper::body::Bytes;
-use peer_model::engine::OpError;
+use super::tree::{self, ArchiveWriter, Entry, FileId, Walk, show_progress};
+use super::{Activity, remove_temporary_directory};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tar::EntryType;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
-use walk::{Entry, Walk, error_at};
-use writer::ArchiveWriter;
 
 /// How long a file must have been unchanged before the pre-copy.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -47,8 +38,6 @@ const MAX_FILES: usize = 500_000;
 const SET_ID_BITS: u32 = 0o6000;
 /// ext4's limit for the names of one file. The temporary name is one more.
 const MAX_LINKS: u64 = 65_000;
-/// The number of entries after which a walk shows that it is not stalled.
-const FLUSH_ENTRIES: usize = 100;
 /// The magic numbers of ext4, XFS and Btrfs.
 const KNOWN_FILE_SYSTEMS: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
@@ -59,22 +48,6 @@ pub enum PreCopyRole {
     Source,
     /// The node writes the copy.
     Destination,
-}
-
-/// Identifies a file, regardless of its names.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct FileId {
-    device: u64,
-    inode: u64,
-}
-
-impl FileId {
-    fn of(metadata: &Metadata) -> Self {
-        Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-        }
-    }
 }
 
 /// Reveals a change of a file's content or attributes.
@@ -191,23 +164,11 @@ impl PreCopy {
     pub(super) fn finish(mut self, writer: &mut ArchiveWriter) -> io::Result<()> {
         self.discard_changed_files(writer)?;
 
-        let (top, walk) = Walk::start(&self.root)?;
-        writer.append_special(b"./", &top)?;
-
-        let mut first_names = BTreeMap::new();
-        for (index, entry) in walk.enumerate() {
-            show_progress(index, writer)?;
-
-            let entry = entry?;
-            let written = self.append_final(&entry, &mut first_names, writer);
-            written.map_err(error_at(&entry.path))?;
-        }
-
-        writer.append_end();
-        Ok(())
+        let pre_copied = |id| self.files.contains_key(&id).then(|| self.name_of(id));
+        tree::write_directory(&self.root, Activity::Stopped, pre_copied, writer)
     }
 
-    /// Empties all copies, so that the engine's archive can follow instead of the final pass.
+    /// Empties all copies, so that a whole archive can follow instead of the final pass.
     pub(super) fn discard(self, writer: &mut ArchiveWriter) -> io::Result<()> {
         for id in self.files.keys() {
             writer.append_empty(&self.name_of(*id), EntryType::Regular)?;
@@ -240,38 +201,6 @@ impl PreCopy {
             writer.append_empty(&self.name_of(id), EntryType::Regular)?;
         }
         Ok(())
-    }
-
-    /// Writes one entry of the final pass. `first_names` has the earlier files with several names.
-    fn append_final(
-        &self,
-        entry: &Entry,
-        first_names: &mut BTreeMap<FileId, Vec<u8>>,
-        writer: &mut ArchiveWriter,
-    ) -> io::Result<()> {
-        let metadata = &entry.metadata;
-        let name = entry.path.as_os_str().as_bytes();
-        let id = FileId::of(metadata);
-
-        if metadata.file_type().is_socket() {
-            return Ok(());
-        }
-        if self.files.contains_key(&id) {
-            return writer.append_hard_link(name, entry, self.name_of(id).as_bytes());
-        }
-        if let Some(first_name) = first_names.get(&id) {
-            return writer.append_hard_link(name, entry, first_name);
-        }
-
-        if !metadata.is_dir() && metadata.nlink() > 1 {
-            first_names.insert(id, name.to_vec());
-        }
-
-        if metadata.is_file() {
-            writer.append_file(name, entry, &File::open(entry.pinned_path())?)
-        } else {
-            writer.append_special(name, entry)
-        }
     }
 }
 
@@ -306,47 +235,11 @@ fn is_worth_copying(metadata: &Metadata, change_times: ChangeTimes) -> bool {
     change_times.reveal_next_change(metadata)
 }
 
-/// Flushes `writer` at regular numbers of `entries`, so that a long walk is not taken for a stall.
-fn show_progress(entries: usize, writer: &mut ArchiveWriter) -> io::Result<()> {
-    if entries.is_multiple_of(FLUSH_ENTRIES) {
-        writer.flush()?;
-    }
-    Ok(())
-}
-
 fn directory_name(id: u64) -> String {
     format!(".peer-pre-copy-{id}")
 }
 
 /// Deletes the temporary directory of the pre-copy `id` from the extracted archive in `root`.
 pub(super) fn remove_directory(root: &Path, id: u64) -> io::Result<()> {
-    let top = File::open(root)?;
-    let modified = top.metadata()?.modified()?;
-
-    fs::remove_dir_all(root.join(directory_name(id)))?;
-    top.set_modified(modified)
-}
-
-/// Runs `pass` in another thread, and sends what it writes to `out`. Fails if the disk stalls.
-pub(super) async fn run<T: Send + 'static>(
-    out: mpsc::Sender<Bytes>,
-    pass: impl FnOnce(&mut ArchiveWriter) -> io::Result<T> + Send + 'static,
-) -> Result<T, OpError> {
-    let (sender, mut parts) = mpsc::channel(1);
-    let writing = tokio::task::spawn_blocking(move || {
-        let mut writer = ArchiveWriter::new(sender);
-        let result = pass(&mut writer)?;
-        writer.flush().map(|()| result)
-    });
-
-    let stalled = |_| OpError::TimedOut("reading the files of the volume".to_owned());
-    while let Some(part) = timeout(STALL_TIMEOUT, parts.recv())
-        .await
-        .map_err(stalled)?
-    {
-        out.send(part).await.map_err(|_| cancelled())?;
-    }
-
-    let written = writing.await.map_err(refused)?;
-    written.map_err(|error| refused(format!("cannot read the volume: {error}")))
+    remove_temporary_directory(root, &directory_name(id))
 }

@@ -1,6 +1,8 @@
 //! Tests that extract both passes with the system's tar, and compare the result with the original.
 
 use super::*;
+use crate::volumes::tree::tests::collect;
+use std::fs;
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -30,28 +32,6 @@ fn volume(files: &str, script: &str) -> TempDir {
     while now() == created {}
 
     dir
-}
-
-/// Returns the result and the output of `pass`. Calls `on_data` when the first file has begun.
-async fn collect<T: Send + 'static>(
-    pass: impl FnOnce(&mut ArchiveWriter) -> io::Result<T> + Send + 'static,
-    on_data: impl FnOnce(),
-) -> (Result<T, OpError>, Vec<u8>) {
-    let (out, mut parts) = mpsc::channel::<Bytes>(1);
-    let mut on_data = Some(on_data);
-
-    tokio::join!(run(out, pass), async {
-        let mut archive = Vec::new();
-        while let Some(part) = parts.recv().await {
-            archive.extend_from_slice(&part);
-            if archive.len() > 100_000
-                && let Some(on_data) = on_data.take()
-            {
-                on_data();
-            }
-        }
-        archive
-    })
 }
 
 /// Copies `root`, with the scripts `during` and `after` the pre-copy. Checks the copy, and returns
@@ -108,14 +88,14 @@ async fn every_kind_of_change_reaches_the_copy() {
 #[tokio::test]
 async fn file_that_changes_during_its_read_is_sent_again() {
     for change in ["echo short >a", "echo more >>a", "echo patch 1<>a", "rm a"] {
-        let dir = volume("a", "truncate -s 4M a");
+        let dir = volume("a", "head -c 4M /dev/urandom >a");
         copy(dir.path(), change, "").await;
     }
 }
 
 #[tokio::test]
 async fn file_that_shrinks_in_the_final_pass_fails_the_archive() {
-    let dir = volume("a", "truncate -s 4M a");
+    let dir = volume("a", "head -c 4M /dev/urandom >a");
     let path = dir.path().to_owned();
     let passes =
         |writer: &mut _| PreCopy::write(path, 7, ChangeTimes::Unreliable, writer)?.finish(writer);

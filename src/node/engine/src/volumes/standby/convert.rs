@@ -9,7 +9,7 @@ use super::records::{CopyRole, LocalCopy, VolumeUse, plain_alias};
 use super::{FreeSpace, random_number};
 use crate::docker::{BindAccess, bind_settings};
 use crate::refused;
-use crate::volumes::{PreCopyRole, VolumeSettings, Volumes};
+use crate::volumes::{Activity, PreCopyRole, VolumeSettings, Volumes};
 use futures_util::future::try_join_all;
 use hyper::body::Bytes;
 use peer_model::engine::OpError;
@@ -250,10 +250,7 @@ impl Volumes {
         for (name, out) in archives {
             match pre_copies.remove(name) {
                 Some(pre_copy) => self.read_changes(name, pre_copy, out).await?,
-                None => {
-                    let entries = self.read(name, out).await?;
-                    self.check_archive(name, Some(entries)).await?;
-                }
+                None => self.read(name, Activity::Stopped, out).await?,
             }
         }
         Ok(guard)

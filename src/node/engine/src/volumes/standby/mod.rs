@@ -42,6 +42,7 @@ pub use snapshots::{
 pub use view::OwnName;
 
 use super::Volumes;
+use super::random_number;
 use crate::docker::BindAccess;
 use crate::refused;
 use file_system::{FileSystem, Growth, LIVE};
@@ -49,7 +50,6 @@ use peer_model::engine::OpError;
 use peer_model::volumes::standby::{CopyId, StandbySupport};
 use peer_model::volumes::{DataLoss, VolumeBinding};
 use records::plain_alias;
-use ring::rand::SystemRandom;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -413,9 +413,4 @@ impl Volumes {
         self.remove_plain(&plain_alias(name)).await?;
         self.delete_from_copy(id, name).await
     }
-}
-
-fn random_number() -> Result<u64, OpError> {
-    let random = ring::rand::generate::<[u8; 8]>(&SystemRandom::new()).map_err(refused)?;
-    Ok(u64::from_le_bytes(random.expose()))
 }

@@ -11,8 +11,7 @@ use super::records::{CopyRole, LocalCopy};
 use super::{CopyLocks, random_number};
 use crate::docker::replace_file;
 use crate::refused;
-use crate::volumes::transfer::{COMPARE_TIMEOUT, check_survey, forward_archive};
-use crate::volumes::{Survey, Volumes, cancelled, on_disk};
+use crate::volumes::{Activity, Volumes, cancelled, on_disk, tree};
 use hyper::body::Bytes;
 use peer_model::engine::OpError;
 use peer_model::time::WallTime;
@@ -228,25 +227,13 @@ impl Volumes {
         name: &str,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), OpError> {
-        let engine = self.docker()?;
         let file_system = self.mounted(snapshot.copy).await?;
-        let path = format!("{}/{name}", snapshot.id.backup_path());
+        let root = file_system.agent_path(&format!("{}/{name}", snapshot.id.backup_path()));
 
-        let sending = async {
-            let directory = file_system.engine_path(&path);
-            forward_archive(engine.open_directory(name, &directory).await?, out).await
-        };
-        let sent = sending.await;
-
-        // The reader is removed after a failure too.
-        let closed = engine.close_volume(name).await;
-        let entries = sent?;
-        closed?;
-
-        let directory = file_system.agent_path(&path);
-        let surveying = move || Ok(Survey::of(&directory, COMPARE_TIMEOUT));
-        let survey = on_disk("examining the snapshot", surveying).await?;
-        check_survey(name, survey, Some(entries))
+        tree::run(out, move |writer| {
+            tree::write_directory(&root, Activity::Stopped, |_| None, writer)
+        })
+        .await
     }
 
     /// Deletes the snapshots that a writable copy has kept for a standby.

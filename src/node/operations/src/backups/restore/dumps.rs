@@ -50,6 +50,17 @@ impl Load {
     fn fills(&self, volume: &str) -> bool {
         self.plan.volumes.iter().any(|other| other.name == volume)
     }
+
+    /// Fails unless the service's next task runs the container that has loaded the dump.
+    async fn check_same_container(&self, context: &BackupContext) -> Result<(), OperationError> {
+        let scope = dump_scope(context, self.snapshot.volume().unwrap_or_default()).await?;
+
+        let loader = scope.and_then(|scope| scope.loader);
+        if loader.as_ref() != Some(&self.plan.loader) {
+            return Err(not_loaded(LoadError::Updated));
+        }
+        Ok(())
+    }
 }
 
 /// A restore that has passed its checks.
@@ -78,12 +89,7 @@ impl DumpRestore {
                 continue;
             }
 
-            let volume = part.source().to_owned();
-            let scope = context
-                .agent
-                .query(move |core| core.query().dump_scope(&volume))
-                .await?;
-            let plan = load_plan(part, scope)?;
+            let plan = load_plan(part, dump_scope(context, part.source()).await?)?;
             check_is_complete(part, &plan, &parts)?;
             loads.push(Load {
                 snapshot: part.snapshot.clone(),
@@ -182,7 +188,10 @@ impl DumpRestore {
             });
         }
 
-        // A load can take hours, in which the volume's node may have returned.
+        // A load can take hours, in which a service may have changed, and its node have returned.
+        for load in &self.loads {
+            load.check_same_container(context).await?;
+        }
         let transfer = self.plan_transfer(context).await?;
         forward(
             transfer.start(context.coordinator.clone(), uploads),
@@ -221,6 +230,16 @@ impl DumpRestore {
             () = reporting => Err(VolumeError::Cancelled.into()),
         }
     }
+}
+
+async fn dump_scope(
+    context: &BackupContext,
+    volume: &str,
+) -> Result<Option<DumpScope>, OperationError> {
+    let volume = volume.to_owned();
+    let agent = &context.agent;
+    let querying = agent.query(move |core| core.query().dump_scope(&volume));
+    Ok(querying.await?)
 }
 
 fn not_loaded(error: LoadError) -> OperationError {
@@ -268,18 +287,27 @@ fn load_plan(part: &Part, scope: Option<DumpScope>) -> Result<LoadPlan, Operatio
     };
     if scope.excludes(volume) {
         return Err(refusal(format!(
-            "which has the data of another volume of {}: select a copy of the files from `peer \
+            "which by the labels of {} has other data: select a copy of the files from `peer \
              volume snapshots {volume}`",
             scope.service_name
         )));
     }
 
     let command = scope.missing_labels_command().unwrap_or_default();
+    let Some(loader) = scope.loader else {
+        let service = &scope.service_name;
+        return Err(refusal(format!(
+            "which the unfinished update of {service} would load for a task of the revision before \
+             it: run `peer service rollback {service}`, and repeat this command; to load it with \
+             the new revision, run `peer service scale {service}=0` instead"
+        )));
+    };
+
     match (scope.policy.restore_command, scope.dumped) {
         (Some(restore_command), Some(volumes)) => Ok(LoadPlan {
             restore_command,
             volumes,
-            is_labelled: !scope.policy.dump_paths.is_empty(),
+            loader,
         }),
         (None, _) => Err(refusal(format!(
             "and no label has a command that reads it from standard input, such as `psql -U \

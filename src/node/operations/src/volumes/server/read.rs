@@ -10,6 +10,7 @@ use crate::volumes::VolumeError;
 use crate::volumes::hold::MAX_STOP_TIMEOUT;
 use crate::volumes::protocol::{Checksum, Hasher, Message};
 use bytes::Bytes;
+use peer_engine::volumes::Activity;
 use peer_model::engine::OpError;
 use peer_model::record::Hlc;
 use std::time::Duration;
@@ -41,19 +42,19 @@ impl Session<'_> {
         };
         check_readable(found, name, THIS_NODE)?;
 
+        let activity = if is_live {
+            Activity::InUse
+        } else {
+            Activity::Stopped
+        };
         let mut hasher = Hasher::default();
-        let entries = self
-            .send_archive(&mut hasher, |out| volumes.read(name, out))
+        self.send_archive(&mut hasher, |out| volumes.read(name, activity, out))
             .await?;
 
         if !is_live {
             // A container that is not a task may have started in the meantime.
             self.service.find_stopped(name, Duration::ZERO).await?;
         }
-
-        // The files of a volume in use can change, so their number cannot be compared.
-        let expected_entries = (!is_live).then_some(entries);
-        volumes.check_archive(name, expected_entries).await?;
         Ok(hasher.finish())
     }
 
@@ -160,7 +161,7 @@ impl Session<'_> {
     }
 
     /// Waits between two polls. Fails if the client is gone.
-    async fn wait_for_next_poll(&self) -> Result<(), VolumeError> {
+    pub(super) async fn wait_for_next_poll(&self) -> Result<(), VolumeError> {
         tokio::select! {
             () = sleep(POLL_INTERVAL) => Ok(()),
             () = self.out.closed() => Err(VolumeError::Cancelled),

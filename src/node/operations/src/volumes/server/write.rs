@@ -182,8 +182,13 @@ impl Session<'_> {
         Ok(space.usable_bytes().min(SPACE_CHECK_BYTES))
     }
 
-    /// Replaces volumes with their staged copies. Docker cannot rename a volume.
-    pub(super) async fn replace(&self, requests: &[WriteRequest]) -> Result<(), VolumeError> {
+    /// Replaces volumes with their staged copies. Docker cannot rename a volume. Those named in
+    /// `outdated` are replaced only if they are unchanged since a move has left them.
+    pub(super) async fn replace(
+        &self,
+        requests: &[WriteRequest],
+        outdated: &[String],
+    ) -> Result<(), VolumeError> {
         let volumes = &self.service.volumes;
 
         let mut guards = Vec::new();
@@ -191,7 +196,13 @@ impl Session<'_> {
             guards.push(self.lock(&request.name).await?);
         }
 
-        if let Err(error) = self.check_replacements(requests).await {
+        let checking = async {
+            self.check_replacements(requests).await?;
+
+            // This is the last step before the removal, so that it sees the writes during the others.
+            self.check_unchanged(outdated).await
+        };
+        if let Err(error) = checking.await {
             for request in requests {
                 discard(volumes, &staged_name(&request.name)).await;
             }
@@ -213,7 +224,25 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Checks that each staged copy is complete, and that it fits once its volume is removed.
+    /// Checks that each of the volumes `names` is still an outdated copy that nothing has changed.
+    async fn check_unchanged(&self, names: &[String]) -> Result<(), VolumeError> {
+        for name in names {
+            let lineage = self.service.volumes.lineage(name, MEASURE_TIME).await?;
+            if lineage.is_some_and(|lineage| lineage.is_outdated) {
+                continue;
+            }
+
+            let node = self.service.node;
+            let agent = &self.service.agent;
+            return Err(VolumeError::ChangedDuringMove {
+                volume: name.clone(),
+                host: agent.query(move |core| core.query().hostname(node)).await?,
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that each staged copy can be read, and that it fits once its volume is removed.
     async fn check_replacements(&self, requests: &[WriteRequest]) -> Result<(), VolumeError> {
         let volumes = &self.service.volumes;
 
@@ -222,10 +251,18 @@ impl Session<'_> {
             self.check_write(request).await?;
             check_readable(volumes.find(&staged).await?, &staged, THIS_NODE)?;
 
+            let new = volumes.survey(&staged, MEASURE_TIME).await?;
+            if !new.unreadable.is_empty() {
+                return Err(VolumeError::Unreadable {
+                    volume: staged,
+                    host: THIS_NODE.to_owned(),
+                    files: new.unreadable.join(", "),
+                });
+            }
+
             let Some(space) = volumes.space(&request.name).await else {
                 continue;
             };
-            let new = volumes.survey(&staged, MEASURE_TIME).await?;
             let old = volumes.survey(&request.name, MEASURE_TIME).await?;
             if new.bytes.saturating_sub(old.bytes) > space.usable_bytes() {
                 return Err(VolumeError::DiskFull(format_size(new.bytes)));

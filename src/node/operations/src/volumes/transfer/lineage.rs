@@ -5,7 +5,7 @@
 use super::queries::query;
 use super::{Source, Transfer};
 use crate::volumes::coordinator::exchange;
-use crate::volumes::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request};
+use crate::volumes::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request, WriteRequest};
 use crate::volumes::{Coordinator, VolumeError};
 use peer_engine::volumes::Lineage;
 use peer_model::time::WallTime;
@@ -50,25 +50,49 @@ async fn lineage_on(coordinator: &Coordinator, node: &Endpoint, name: &str) -> O
 }
 
 impl Transfer {
-    /// Fails if a copy that the move would replace by itself has changed since the plan.
+    /// Returns the names of the copies that the move replaces only because they are outdated.
+    fn outdated_copies(&self) -> Vec<String> {
+        if self.replace {
+            return Vec::new();
+        }
+
+        let outdated = self.copies.iter().filter(|it| it.replaces_outdated_copy());
+        outdated.map(|copy| copy.name.clone()).collect()
+    }
+
+    /// Fails if one of the [`Self::outdated_copies`] has changed since the plan.
     pub(super) async fn check_still_outdated(
         &self,
         coordinator: &Coordinator,
     ) -> Result<(), VolumeError> {
-        for copy in &self.copies {
-            if self.replace || !copy.replaces_outdated_copy() {
-                continue;
-            }
-
-            let lineage = lineage_on(coordinator, &self.destination, &copy.name).await;
+        for name in self.outdated_copies() {
+            let lineage = lineage_on(coordinator, &self.destination, &name).await;
             if !lineage.is_some_and(|lineage| lineage.is_outdated) {
                 return Err(VolumeError::ChangedDuringMove {
-                    volume: copy.name.clone(),
+                    volume: name,
                     host: self.destination.host.clone(),
                 });
             }
         }
         Ok(())
+    }
+
+    /// Returns the request that replaces volumes with the staged copies of `writes`. Only the
+    /// destination can repeat [`Self::check_still_outdated`] right before it removes them.
+    pub(super) async fn replacement_request(
+        &self,
+        coordinator: &Coordinator,
+        writes: Vec<WriteRequest>,
+    ) -> Result<Request, VolumeError> {
+        if !coordinator
+            .has_latest_protocol(self.destination.node)
+            .await?
+        {
+            return Ok(Request::Replace(writes));
+        }
+
+        let outdated = self.outdated_copies();
+        Ok(Request::ReplaceOutdated { writes, outdated })
     }
 
     /// Reports to both sides of each copy that the move has succeeded.

@@ -277,7 +277,7 @@ impl Transfer {
         staged: Vec<WriteRequest>,
         reports: &mpsc::Sender<TransferReport>,
     ) -> Result<(), VolumeError> {
-        let request = Request::Replace(staged);
+        let request = self.replacement_request(coordinator, staged).await?;
         let mut connection = self.destination.send(&*coordinator.nodes, request).await?;
 
         loop {

@@ -3,7 +3,6 @@
 //! A handover is a move whose destination already has nearly all data. It waits for that while the
 //! tasks run, and sends only the last snapshot under the hold. A forced failover copies nothing.
 
-use super::queries::losses;
 use super::{Method, PlannedCopy, PreCopyPlan, Source, Transfer, TransferReport};
 use crate::volumes::coordinator::exchange;
 use crate::volumes::hold::{Holds, MAX_STOP_TIMEOUT};
@@ -28,6 +27,8 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the rounds of the destination's standby may fail before the move does.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the destination of a forced failover may take to promote its standby.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A failover that loses the writes since the standby's latest snapshot.
 pub(super) struct ForcedFailover {
@@ -143,6 +144,14 @@ impl Transfer {
             result => result?,
         };
 
+        if let Err(error) = self.promote(failover, coordinator).await {
+            return Err(VolumeError::NotPromoted {
+                volume: self.name.clone(),
+                host: self.destination.host.clone(),
+                cause: Box::new(error),
+            });
+        }
+
         for (name, _) in &failover.volumes {
             let progress = VolumeProgress {
                 warning: (*name == self.name).then(|| failover.loss.clone()),
@@ -150,9 +159,35 @@ impl Transfer {
             };
             let _ = reports.try_send(progress.into());
         }
+        Ok(())
+    }
 
-        // The destination promotes its copy during this check, or else before the task starts.
-        let _ = losses(coordinator, &self.destination).await;
+    /// Makes the destination promote its standby, and fails unless that has all volumes.
+    async fn promote(
+        &self,
+        failover: &ForcedFailover,
+        coordinator: &Coordinator,
+    ) -> Result<(), VolumeError> {
+        let destination = &self.destination;
+
+        // An earlier release promotes its standby during any check, but reports only lost data.
+        let request = if coordinator.has_latest_protocol(destination.node).await? {
+            Request::Promote(failover.volumes.clone())
+        } else {
+            Request::Losses
+        };
+        let response = exchange(coordinator, destination, request, PROMOTION_TIMEOUT).await?;
+        let Message::Losses(losses) = response else {
+            return Err(unexpected_message().on_node(&destination.host));
+        };
+
+        for (name, _) in &failover.volumes {
+            if let Some(loss) = losses.get(name) {
+                let problem = loss.to_problem(name, &destination.host);
+                let condition = problem.to_condition(&destination.host);
+                return Err(VolumeError::Lost(Box::new(condition)));
+            }
+        }
         Ok(())
     }
 

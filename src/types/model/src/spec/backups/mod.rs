@@ -10,17 +10,19 @@ use super::{Schedule, ServiceSpec, SpecError};
 use crate::backups::Retention;
 use crate::limits::{MAX_BACKUP_COMMAND_BYTES, MAX_SETTING_NAME_BYTES};
 use crate::volumes::is_valid_volume_name;
+use crate::volumes::names::clean_path;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
 /// The start of the keys of all labels of the policy.
-pub(super) const LABEL_PREFIX: &str = "peer.backup.";
+pub(crate) const LABEL_PREFIX: &str = "peer.backup.";
 
 /// The name of a repository from `peer volume repo ls`.
 const REPO: &str = "peer.backup.repo";
-/// A cron expression, in UTC. Without it, the labels apply only to manual backups.
+/// A cron expression, in UTC, or `off` to decline scheduled backups. Without an expression, the
+/// labels apply only to manual backups.
 const SCHEDULE: &str = "peer.backup.schedule";
 /// The snapshots to keep: `all`, or numbers for `last`, `hourly`, `daily`, `weekly`, `monthly` and
 /// `yearly`. Default: `hourly=48,daily=7,weekly=4,monthly=6`.
@@ -38,11 +40,18 @@ const POST_COMMAND: &str = "peer.backup.post-command";
 const TIMEOUT: &str = "peer.backup.timeout";
 /// A shell command that loads a dump from its standard input.
 pub const RESTORE_COMMAND_LABEL: &str = "peer.backup.restore-command";
-/// With several volumes, the path in the container of the one whose data is in the dump. Separate
-/// several with commas. The others are copied `live`.
+/// The path in the container of the volume whose data is in the dump, or several with commas, or
+/// `none` for a dump of another server. A dump needs this label. Other volumes are copied `live`.
 pub const DUMP_VOLUME_LABEL: &str = "peer.backup.dump-volume";
+/// The path in the container of a volume that needs no backup, or several with commas.
+const EXCLUDE: &str = "peer.backup.exclude";
 
-const LABELS: [&str; 10] = [
+/// The value of [`DUMP_VOLUME_LABEL`] for a dump that stands for no volume.
+const NO_VOLUME: &str = "none";
+/// The value of [`SCHEDULE`] that declines scheduled backups.
+const NO_SCHEDULE: &str = "off";
+
+const LABELS: [&str; 11] = [
     REPO,
     SCHEDULE,
     KEEP,
@@ -53,6 +62,7 @@ const LABELS: [&str; 10] = [
     PRE_COMMAND,
     POST_COMMAND,
     TIMEOUT,
+    EXCLUDE,
 ];
 
 /// The labels with scripts, which may be sealed.
@@ -76,8 +86,10 @@ pub struct BackupPolicy {
     pub keep: Retention,
     /// How the data is read.
     pub method: BackupMethod,
-    /// The paths in [`DUMP_VOLUME_LABEL`]. Empty without that label.
-    pub dump_paths: Vec<String>,
+    /// The paths in [`DUMP_VOLUME_LABEL`]. `None` without that label.
+    pub dump_paths: Option<Vec<String>>,
+    /// The paths in the container whose volumes need no backup.
+    pub excluded_paths: Vec<String>,
     /// The script in [`RESTORE_COMMAND_LABEL`].
     pub restore_command: Option<String>,
 }
@@ -180,32 +192,80 @@ pub(super) fn parse_backup(spec: &ServiceSpec) -> Result<Option<BackupPolicy>, S
             let reason = format!("unknown label: expected one of {}", LABELS.join(", "));
             return Err(SpecError::in_label(key, reason));
         }
-        has_policy = true;
+        has_policy |= key != SCHEDULE || !spec.declines_backups();
     }
     if !has_policy {
         return Ok(None);
     }
 
     let schedule = match spec.labels.get(SCHEDULE) {
+        Some(_) if spec.declines_backups() => None,
         Some(expression) => Some(Schedule::in_utc(SCHEDULE, expression)?),
         None => None,
     };
+    let dump_paths = parse_dump_paths(spec)?;
 
     Ok(Some(BackupPolicy {
         repository: parse_repository(spec)?,
         schedule,
         keep: parse_label(spec, KEEP)?.unwrap_or_default(),
         method: parse_method(spec)?,
-        dump_paths: parse_dump_paths(spec)?,
+        excluded_paths: parse_excluded_paths(spec, dump_paths.as_deref().unwrap_or_default())?,
+        dump_paths,
         restore_command: parse_command(spec, RESTORE_COMMAND_LABEL)?,
     }))
 }
 
-fn parse_dump_paths(spec: &ServiceSpec) -> Result<Vec<String>, SpecError> {
-    let Some(text) = spec.labels.get(DUMP_VOLUME_LABEL) else {
+impl ServiceSpec {
+    /// Returns true if the operator has declared that the service needs no scheduled backup.
+    pub fn declines_backups(&self) -> bool {
+        self.labels
+            .get(SCHEDULE)
+            .is_some_and(|it| it == NO_SCHEDULE)
+    }
+
+    /// Returns true if a label declines backups, excludes a volume, or states that the dump stands
+    /// for no volume. An agent before protocol version 7 can parse none of these.
+    pub(crate) fn has_explicit_backup_scope(&self) -> bool {
+        let dump_volume = self.labels.get(DUMP_VOLUME_LABEL).map(String::as_str);
+
+        self.declines_backups()
+            || self.labels.contains_key(EXCLUDE)
+            || dump_volume == Some(NO_VOLUME)
+    }
+}
+
+fn parse_excluded_paths(
+    spec: &ServiceSpec,
+    dump_paths: &[String],
+) -> Result<Vec<String>, SpecError> {
+    let Some(text) = spec.labels.get(EXCLUDE) else {
         return Ok(Vec::new());
     };
 
+    let paths = parse_paths(EXCLUDE, text)?;
+    for path in &paths {
+        if dump_paths
+            .iter()
+            .any(|other| clean_path(other) == clean_path(path))
+        {
+            let reason = format!("{path} is in {DUMP_VOLUME_LABEL} too: remove it from one label");
+            return Err(SpecError::in_label(EXCLUDE, reason));
+        }
+    }
+    Ok(paths)
+}
+
+fn parse_dump_paths(spec: &ServiceSpec) -> Result<Option<Vec<String>>, SpecError> {
+    match spec.labels.get(DUMP_VOLUME_LABEL).map(String::as_str) {
+        None => Ok(None),
+        Some(NO_VOLUME) => Ok(Some(Vec::new())),
+        Some(text) => parse_paths(DUMP_VOLUME_LABEL, text).map(Some),
+    }
+}
+
+/// Parses the paths in the value `text` of the label `key`.
+fn parse_paths(key: &str, text: &str) -> Result<Vec<String>, SpecError> {
     let paths = Vec::from_iter(text.split(',').map(|path| path.trim().to_owned()));
     if !paths.iter().all(|path| path.starts_with('/')) {
         let reason = format!(
@@ -213,7 +273,7 @@ fn parse_dump_paths(spec: &ServiceSpec) -> Result<Vec<String>, SpecError> {
              with commas",
             quoted(text)
         );
-        return Err(SpecError::in_label(DUMP_VOLUME_LABEL, reason));
+        return Err(SpecError::in_label(key, reason));
     }
     Ok(paths)
 }
@@ -221,7 +281,8 @@ fn parse_dump_paths(spec: &ServiceSpec) -> Result<Vec<String>, SpecError> {
 fn parse_repository(spec: &ServiceSpec) -> Result<Option<String>, SpecError> {
     let Some(name) = spec.labels.get(REPO) else {
         for key in [SCHEDULE, KEEP] {
-            if spec.labels.contains_key(key) {
+            let is_declined = key == SCHEDULE && spec.declines_backups();
+            if spec.labels.contains_key(key) && !is_declined {
                 let reason = format!("the service has no repository: set {REPO} too");
                 return Err(SpecError::in_label(key, reason));
             }
@@ -314,6 +375,15 @@ mod tests {
     }
 
     #[test]
+    fn declined_schedule_needs_no_repository_and_is_no_policy_by_itself() {
+        let declined = parse(json!({SCHEDULE: "off"})).unwrap();
+        assert!(declined.declines_backups() && declined.backup.is_none());
+
+        let manual = parse(json!({SCHEDULE: "off", DUMP_COMMAND: "pg_dumpall"})).unwrap();
+        assert_eq!(manual.backup.unwrap().schedule, None);
+    }
+
+    #[test]
     fn policy_that_would_do_less_than_it_states_is_refused() {
         for (labels, expected) in [
             (json!({SCHEDULE: "@daily"}), "set peer.backup.repo too"),
@@ -325,6 +395,11 @@ mod tests {
             (json!({CONSISTENCY: "snapshot"}), "stop, dump or live"),
             (json!({PRE_COMMAND: "sync"}), "runs only with"),
             (json!({DUMP_VOLUME_LABEL: "data"}), "path in the container"),
+            (json!({EXCLUDE: "true"}), "path in the container"),
+            (
+                json!({EXCLUDE: "/a/", DUMP_VOLUME_LABEL: "/a"}),
+                "from one label",
+            ),
         ] {
             let error = parse(labels).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

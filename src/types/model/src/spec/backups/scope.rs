@@ -1,80 +1,62 @@
-//! The data that a backup policy covers, and the volumes that its dump stands for.
-//!
-//! A volume is *declared* if the spec has its name or host path. The others are anonymous, and
-//! are known only once a task has a container. A volume is *dumped* if the dump has its data.
+//! The data that a backup policy covers: the volumes that its dump stands for, and those that the
+//! operator has excluded. Only labels decide both.
 //!
 //! A *dump* is the output of a command in the task's container. A backup stores it in place of the
-//! files of the dumped volumes.
+//! files of the *dumped* volumes. It copies the files of all others.
 
-use super::{DUMP_VOLUME_LABEL, LABEL_PREFIX};
+use super::{DUMP_VOLUME_LABEL, EXCLUDE, LABEL_PREFIX, NO_VOLUME};
 use crate::ids::PublicId;
-use crate::spec::{Consistency, Mount, STATELESS_LABEL, ServiceSpec, SpecError};
+use crate::spec::{Consistency, STATELESS_LABEL, ServiceSpec, SpecError};
 use crate::tasks::Slot;
-use crate::volumes::names::{anonymous_volume, directory_of};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use crate::volumes::names::{anonymous_volume, directory_of, is_inside};
+use std::collections::BTreeSet;
 
 /// A volume whose data is in the dump.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DumpedVolume {
     /// The volume's name.
     pub name: String,
-    /// Its path in the container. `None` stands for the image's only `VOLUME`.
-    pub path: Option<String>,
+    /// Its path in the container.
+    pub path: String,
 }
 
 impl ServiceSpec {
-    /// Returns the mount of each declared volume of a slot, by the volume's name.
-    fn declared_volumes(&self, service: PublicId, slot: Slot) -> BTreeMap<String, &Mount> {
-        // A *claim* is a task's use of a volume. `claims` omits a host directory inside another
-        // one, so such a mount is not a volume of its own.
-        let claims = self.volume_claims(self, service, slot);
+    /// Returns the name of the volume at `path` in the container of a slot. It may not exist.
+    fn volume_at(&self, path: &str, service: PublicId, slot: Slot) -> String {
+        let mut mounts = self.task.container.mounts.iter();
+        let mount = mounts.find(|mount| mount.is_at(path));
 
-        let mut declared = BTreeMap::new();
-        for mount in &self.task.container.mounts {
-            // The argument `self` is the spec that the service should run now, which is this one.
-            let claim = self.claim_of(mount, self, service, slot);
-            if let Some(claim) = claim.filter(|claim| claims.contains(claim)) {
-                declared.entry(claim.name).or_insert(mount);
-            }
+        // The argument `self` is the spec that the service should run now, which is this one.
+        match mount.and_then(|mount| self.claim_of(mount, self, service, slot)) {
+            Some(claim) => claim.name,
+            None => anonymous_volume(&self.name, path),
         }
-        declared
     }
 
     /// Returns the dumped ones among `volumes`, which are all volumes of a slot. Returns `None`
-    /// without a policy, or if the labels do not identify them.
+    /// unless [`DUMP_VOLUME_LABEL`] is set, and each of its paths is that of such a volume.
     pub fn dumped_volumes(
         &self,
         service: PublicId,
         slot: Slot,
         volumes: &BTreeSet<String>,
     ) -> Option<Vec<DumpedVolume>> {
-        let paths = &self.backup.as_ref()?.dump_paths;
-        let declared = self.declared_volumes(service, slot);
-        let anonymous = volumes.iter().filter(|name| !declared.contains_key(*name));
-        let anonymous = Vec::from_iter(anonymous);
-
-        if paths.is_empty() {
-            return only_candidate(&declared, &anonymous).map(|volume| vec![volume]);
-        }
+        let paths = self.backup.as_ref()?.dump_paths.as_ref()?;
 
         let mut dumped = Vec::new();
         for path in paths {
-            let mounted = declared
-                .iter()
-                .find(|(_, mount)| Path::new(&mount.target) == Path::new(path));
-            let name = match mounted {
-                Some((name, _)) => name,
-                // No declared volume is at this path, so it must be that of an anonymous one.
-                None => volumes.get(&anonymous_volume(&self.name, path))?,
-            };
-
             dumped.push(DumpedVolume {
-                name: name.clone(),
-                path: Some(path.clone()),
+                name: volumes.get(&self.volume_at(path, service, slot))?.clone(),
+                path: path.clone(),
             });
         }
         Some(dumped)
+    }
+
+    /// Returns true if the operator has declared that a slot's `volume` needs no backup.
+    pub fn excludes_from_backups(&self, volume: &str, service: PublicId, slot: Slot) -> bool {
+        let mut paths = self.backup.iter().flat_map(|policy| &policy.excluded_paths);
+        paths.any(|path| self.volume_at(path, service, slot) == volume)
     }
 
     /// Returns true if the service's slots can have bound volumes, now or once a task runs.
@@ -90,6 +72,43 @@ impl ServiceSpec {
             && (self.binds_volumes() || self.keeps_anonymous_volumes() || mounts_named_volume)
     }
 
+    /// Returns the paths in the container at which the service writes data that its policy neither
+    /// stores nor excludes. A backup reads only bound volumes, and each of them whole or not at all.
+    pub fn paths_without_backup(&self) -> BTreeSet<&str> {
+        let Some(policy) = &self.backup else {
+            return BTreeSet::new();
+        };
+        let excluded = &policy.excluded_paths;
+
+        // Only the relations between the mounts matter, so a sample id and slot will do.
+        let service = PublicId::from_u128(0);
+        let slot = Slot::Replica(1);
+        let labelled = Vec::from_iter(policy.dump_paths.iter().flatten().chain(excluded));
+        let uncopied = labelled
+            .iter()
+            .map(|path| self.volume_at(path, service, slot));
+        let uncopied = Vec::from_iter(uncopied);
+
+        let mut paths = BTreeSet::new();
+        for mount in &self.task.container.mounts {
+            if !mount.writes_lasting_data() || excluded.iter().any(|path| mount.is_at(path)) {
+                continue;
+            }
+
+            let is_stored = match self.claim_of(mount, self, service, slot) {
+                None => false,
+                Some(_) if labelled.iter().any(|path| mount.is_at(path)) => true,
+                Some(claim) => uncopied
+                    .iter()
+                    .all(|other| claim.name != *other && !is_inside(&claim.name, other)),
+            };
+            if !is_stored {
+                paths.insert(mount.target.as_str());
+            }
+        }
+        paths
+    }
+
     /// Fails for a backup policy that would leave out data, unless the `old` spec does so too.
     pub(crate) fn check_backup_scope(&self, old: Option<&Self>) -> Result<(), SpecError> {
         if self.backs_up_nothing() && !old.is_some_and(Self::backs_up_nothing) {
@@ -101,151 +120,195 @@ impl ServiceSpec {
             return Err(SpecError::new("Labels", reason));
         }
 
-        let old_paths = old.map(Self::ambiguous_dump_paths).unwrap_or_default();
-        let paths = self.ambiguous_dump_paths();
+        let old_paths = old.map(Self::paths_without_backup).unwrap_or_default();
+        let paths = self.paths_without_backup();
         if !paths.is_subset(&old_paths) {
             let reason = format!(
-                "the service has a dump command and volumes at {}: set this label to the path whose \
-                 data is in the dump; the files of the others are copied",
-                Vec::from_iter(paths).join(" and ")
+                "a backup would lack the data at {}, which has no bound volume of its own, as on \
+                 a network volume: give it a local one, or back it up in another way and set `{}`",
+                Vec::from_iter(paths).join(" and "),
+                self.exclusion_label()
+            );
+            return Err(SpecError::new("Labels", reason));
+        }
+
+        if self.lacks_dump_volume() && !old.is_some_and(Self::lacks_dump_volume) {
+            let reason = format!(
+                "the service has a dump command: set this label to the path in the container whose \
+                 data is in the dump, or to {NO_VOLUME} for a dump of another server; a backup \
+                 copies the files of the other volumes{}",
+                self.describe_data_paths()
             );
             return Err(SpecError::in_label(DUMP_VOLUME_LABEL, reason));
         }
         Ok(())
     }
 
+    /// Returns the label, as `KEY=VALUE`, that also excludes the [`Self::paths_without_backup`].
+    pub fn exclusion_label(&self) -> String {
+        let mut paths = self.paths_without_backup();
+        paths.extend(self.labels.get(EXCLUDE).map(String::as_str));
+        format!("{EXCLUDE}={}", Vec::from_iter(paths).join(","))
+    }
+
     fn backs_up_nothing(&self) -> bool {
         self.backup.is_some() && !self.can_bind_volumes()
     }
 
-    /// Returns the paths of the declared volumes if the dump could stand for any of them.
-    fn ambiguous_dump_paths(&self) -> BTreeSet<&str> {
-        let lacks_label = self.backup.as_ref().is_some_and(|policy| {
-            policy.method.consistency == Consistency::Dump && policy.dump_paths.is_empty()
-        });
-        if !lacks_label {
-            return BTreeSet::new();
-        }
-
-        // Only the paths in the container matter, so a sample id and slot will do.
-        let declared = self.declared_volumes(PublicId::from_u128(0), Slot::Replica(1));
-        let writable = declared.into_values().filter(|mount| !mount.read_only);
-        let paths = BTreeSet::from_iter(writable.map(|mount| mount.target.as_str()));
-        if paths.len() < 2 {
-            return BTreeSet::new();
-        }
-        paths
-    }
-}
-
-/// Returns the volume that a dump stands for if no label names it. The candidates are the declared
-/// writable volumes, or else the anonymous ones, or else the read-only ones. Returns `None` unless
-/// there is exactly one candidate.
-fn only_candidate(
-    declared: &BTreeMap<String, &Mount>,
-    anonymous: &[&String],
-) -> Option<DumpedVolume> {
-    let mut writable = Vec::new();
-    let mut read_only = Vec::new();
-    for (name, mount) in declared {
-        let volume = DumpedVolume {
-            name: name.clone(),
-            path: Some(mount.target.clone()),
-        };
-        if mount.read_only {
-            read_only.push(volume);
-        } else {
-            writable.push(volume);
-        }
+    fn lacks_dump_volume(&self) -> bool {
+        self.backup.as_ref().is_some_and(|policy| {
+            policy.method.consistency == Consistency::Dump && policy.dump_paths.is_none()
+        })
     }
 
-    let anonymous = anonymous.iter().map(|name| DumpedVolume {
-        name: (*name).clone(),
-        path: None,
-    });
-    let kinds = [writable, anonymous.collect(), read_only];
-    let candidates = kinds.into_iter().find(|kind| !kind.is_empty())?;
+    /// Returns a clause with the paths of the writable volumes in the spec, if it has any.
+    fn describe_data_paths(&self) -> String {
+        let mounts = self.task.container.mounts.iter();
+        let data = mounts.filter(|mount| mount.writes_lasting_data() || mount.is_anonymous_data());
 
-    let [only] = <[DumpedVolume; 1]>::try_from(candidates).ok()?;
-    Some(only)
+        let paths = Vec::from_iter(data.map(|mount| mount.target.as_str()));
+        if paths.is_empty() {
+            return String::new();
+        }
+        format!(
+            " (it mounts {}, and its image may add more)",
+            paths.join(" and ")
+        )
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::spec::parse;
+    use serde_json::{Value, json};
 
-    /// Returns a service with a dump command, and a volume at `/NAME` for each of `volumes`.
-    fn database(volumes: &[&str], dump_volume: Option<&str>, replicas: u64) -> ServiceSpec {
-        let mounts =
-            Vec::from_iter(volumes.iter().map(
-                |name| json!({"Type": "volume", "Source": name, "Target": format!("/{name}")}),
-            ));
-        let mut spec = json!({
+    const SERVICE: PublicId = PublicId::from_u128(0);
+    const SLOT: Slot = Slot::Replica(1);
+
+    /// Returns a service with a volume at `/NAME` for each of `volumes`. That named `nfs` is on
+    /// the network.
+    fn service_json(volumes: &[&str], labels: Value, replicas: u64) -> String {
+        let mut mounts = Vec::new();
+        for name in volumes {
+            let mut mount = json!({"Type": "volume", "Source": name, "Target": format!("/{name}")});
+            if *name == "nfs" {
+                mount["VolumeOptions"] = json!({"DriverConfig": {"Options": {"type": "nfs"}}});
+            }
+            mounts.push(mount);
+        }
+
+        let spec = json!({
             "Name": "db",
-            "Labels": {"peer.backup.dump-command": "pg_dump"},
+            "Labels": labels,
             "Mode": {"Replicated": {"Replicas": replicas}},
             "TaskTemplate": {"ContainerSpec": {"Image": "postgres", "Mounts": mounts}},
         });
+        spec.to_string()
+    }
+
+    fn service(volumes: &[&str], labels: Value) -> ServiceSpec {
+        parse(&service_json(volumes, labels, 1)).unwrap()
+    }
+
+    fn database(volumes: &[&str], dump_volume: Option<&str>) -> ServiceSpec {
+        let mut labels = json!({"peer.backup.dump-command": "pg_dump"});
         if let Some(paths) = dump_volume {
-            spec["Labels"][DUMP_VOLUME_LABEL] = json!(paths);
+            labels[DUMP_VOLUME_LABEL] = json!(paths);
         }
-        crate::spec::parse(&spec.to_string()).unwrap()
+        service(volumes, labels)
     }
 
     /// Returns the names of the dumped volumes, or `?`.
     fn dumped(spec: &ServiceSpec, volumes: &[&str]) -> String {
         let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
-        match spec.dumped_volumes(PublicId::from_u128(0), Slot::Replica(1), &volumes) {
+        match spec.dumped_volumes(SERVICE, SLOT, &volumes) {
             Some(dumped) => Vec::from_iter(dumped.into_iter().map(|volume| volume.name)).join(" "),
             None => "?".to_owned(),
         }
     }
 
     #[test]
-    fn dump_with_several_volumes_is_refused_until_label_names_one() {
-        let both = database(&["data", "media"], None, 1);
+    fn new_dump_is_refused_until_label_names_its_volume() {
+        for volumes in [&[][..], &["data"], &["data", "media"]] {
+            let unlabelled = database(volumes, None);
 
-        for old in [None, Some(&database(&["data"], None, 1))] {
-            let error = both.check_label_keys(old).unwrap_err().to_string();
-            assert!(error.contains(DUMP_VOLUME_LABEL), "{error}");
-            assert!(error.contains("/data and /media"), "{error}");
+            for old in [None, Some(&service(volumes, json!({})))] {
+                let error = unlabelled.check_label_keys(old).unwrap_err().to_string();
+                assert!(error.contains(DUMP_VOLUME_LABEL), "{error}");
+            }
+
+            unlabelled.check_label_keys(Some(&unlabelled)).unwrap();
+            for label in ["/data", "none"] {
+                let labelled = database(volumes, Some(label));
+                labelled.check_label_keys(None).unwrap();
+            }
         }
-
-        both.check_label_keys(Some(&both)).unwrap();
-        let labelled = database(&["data", "media"], Some("/data"), 1);
-        labelled.check_label_keys(None).unwrap();
     }
 
     #[test]
-    fn policy_is_refused_only_if_no_volume_can_ever_be_bound() {
-        let replicated = database(&["data"], None, 2);
+    fn policy_is_refused_if_no_volume_can_ever_be_bound() {
+        let labels = json!({"peer.backup.repo": "offsite"});
+        let replicated = parse(&service_json(&["data"], labels.clone(), 2)).unwrap();
 
         let error = replicated.check_label_keys(None).unwrap_err().to_string();
         assert!(error.contains("nothing would be backed up"), "{error}");
 
         replicated.check_label_keys(Some(&replicated)).unwrap();
-        database(&[], None, 1).check_label_keys(None).unwrap();
+        service(&[], labels).check_label_keys(None).unwrap();
     }
 
     #[test]
-    fn dump_stands_for_labelled_or_only_volume() {
+    fn dump_stands_only_for_labelled_volumes() {
         let all = ["data", "media", "db.anonymous.var-db"];
-        let two = |label| database(&["data", "media"], label, 1);
+        let two = |label| database(&["data", "media"], label);
 
-        assert_eq!(dumped(&two(None), &all), "?");
         assert_eq!(dumped(&two(Some("/media/")), &all), "media");
         assert_eq!(
             dumped(&two(Some("/data, /var/db")), &all),
             "data db.anonymous.var-db"
         );
-        assert_eq!(dumped(&two(Some("/typo")), &all[..2]), "?");
+        assert_eq!(dumped(&two(Some("none")), &all), "");
+        assert_eq!(dumped(&two(Some("/typo")), &all), "?");
 
-        let one = database(&["data"], None, 1);
-        assert_eq!(dumped(&one, &["data", "image"]), "data");
+        assert_eq!(dumped(&database(&["data"], None), &["data"]), "?");
+        assert_eq!(dumped(&database(&[], None), &all[2..]), "?");
+    }
 
-        let none = database(&[], None, 1);
-        assert_eq!(dumped(&none, &["image"]), "image");
-        assert_eq!(dumped(&none, &["image", "other"]), "?");
+    #[test]
+    fn policy_beside_network_volume_is_refused_until_it_is_excluded() {
+        let mut labels = json!({"peer.backup.repo": "offsite"});
+        let mixed = service(&["data", "nfs"], labels.clone());
+
+        for old in [None, Some(&service(&["data"], labels.clone()))] {
+            let error = mixed.check_label_keys(old).unwrap_err().to_string();
+            assert!(error.contains("`peer.backup.exclude=/nfs`"), "{error}");
+        }
+        mixed.check_label_keys(Some(&mixed)).unwrap();
+
+        labels[EXCLUDE] = json!("/nfs/");
+        let settled = service(&["data", "nfs"], labels);
+        settled.check_label_keys(None).unwrap();
+    }
+
+    #[test]
+    fn second_mount_of_dumped_volume_has_no_backup() {
+        let mut spec = database(&["data", "media"], Some("/data"));
+        assert!(spec.paths_without_backup().is_empty());
+
+        spec.task.container.mounts[1].source = Some("data".to_owned());
+        assert_eq!(Vec::from_iter(spec.paths_without_backup()), ["/media"]);
+    }
+
+    #[test]
+    fn exclusion_names_volumes_by_path() {
+        let excludes = |label: &str, volume| {
+            let spec = service(&["data", "cache"], json!({EXCLUDE: label}));
+            spec.excludes_from_backups(volume, SERVICE, SLOT)
+        };
+
+        assert!(excludes("/cache", "cache"));
+        assert!(excludes("/cache,/var/db", "db.anonymous.var-db"));
+        assert!(!excludes("/cache", "data"));
     }
 }

@@ -99,6 +99,11 @@ impl Mount {
         }
     }
 
+    /// Returns true if the task writes to a named volume or a host directory, on any storage.
+    pub(in crate::spec) fn writes_lasting_data(&self) -> bool {
+        self.writes_to(Storage::Local) || self.writes_to(Storage::Remote)
+    }
+
     /// Returns true if the mount is an anonymous volume with data that could matter.
     pub fn is_anonymous_data(&self) -> bool {
         self.writes_to(Storage::Anonymous)

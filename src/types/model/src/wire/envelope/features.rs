@@ -78,14 +78,7 @@ pub(super) fn service_feature(service: &Service) -> Feature {
 /// An older agent would ignore the label of a standby. One of version 1 cannot parse a spec that has
 /// a later label of the backup policy.
 pub(super) fn revision_feature(revision: &Revision) -> Feature {
-    // An older agent would run a placeholder as the command.
-    if spec::has_placeholder(&revision.spec_json) {
-        return Feature::LATEST;
-    }
-    if protects_image_files(&revision.spec_json) {
-        return Feature::LATEST;
-    }
-    if has_auth_headers(&revision.spec_json) {
+    if needs_latest_version(&revision.spec_json) {
         return Feature::LATEST;
     }
     if has_route_rules(&revision.spec_json) {
@@ -106,27 +99,21 @@ pub(super) fn revision_feature(revision: &Revision) -> Feature {
     Feature::BASE
 }
 
-/// Returns true if the spec has a mount that an older agent would leave to its engine to refuse.
-fn protects_image_files(spec_json: &str) -> bool {
-    if !spec_json.contains("\"Mounts\"") {
-        return false;
+/// Returns true if an agent of the previous release would refuse or misread the spec.
+fn needs_latest_version(spec_json: &str) -> bool {
+    // It would run a placeholder as the command.
+    if spec::has_placeholder(spec_json) {
+        return true;
     }
-
     let Ok(spec) = spec::parse(spec_json) else {
         return false;
     };
+
     let mut mounts = spec.task.container.mounts.iter();
+    let mut routes = spec.routes.iter();
     mounts.any(spec::Mount::protects_image_files)
-}
-
-/// Returns true if a route has `auth-header`, which the previous release cannot parse.
-fn has_auth_headers(spec_json: &str) -> bool {
-    if !spec_json.contains("auth-header") {
-        return false;
-    }
-
-    let has_option = |route: &Route| !route.rules.auth_headers.is_empty();
-    spec::parse(spec_json).is_ok_and(|spec| spec.routes.iter().any(has_option))
+        || routes.any(|route| !route.rules.auth_headers.is_empty())
+        || spec.has_explicit_backup_scope()
 }
 
 /// Returns true if an older agent cannot parse a route of the spec.

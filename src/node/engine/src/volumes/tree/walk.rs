@@ -7,7 +7,7 @@ use rustix::fs::{CWD, Mode, OFlags, openat, readlinkat};
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// The longest path that the kernel accepts. It also bounds the number of open directories.
 const MAX_PATH_BYTES: usize = 4_096;
@@ -27,6 +27,31 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Opens the directory or the file that a container mounts. It may be behind a symbolic link, which only
+    /// an operator can have created.
+    pub fn top(path: &Path) -> io::Result<Self> {
+        let flags = HANDLE_ONLY | OFlags::CLOEXEC;
+        let handle = File::from(openat(CWD, path, flags, Mode::empty())?);
+        Ok(Self {
+            path: ".".into(),
+            metadata: handle.metadata()?,
+            handle,
+        })
+    }
+
+    /// Opens the file at the relative `path` in `root`, without following a symbolic link.
+    pub fn below(root: &Path, path: &Path) -> io::Result<Self> {
+        let mut entry = Self::top(root)?;
+
+        for component in path.components() {
+            let Component::Normal(name) = component else {
+                return Err(ErrorKind::InvalidFilename.into());
+            };
+            entry = Self::open(&entry.handle, name.as_ref(), entry.path.join(name))?;
+        }
+        Ok(entry)
+    }
+
     fn open(parent: impl AsFd, name: &Path, path: PathBuf) -> io::Result<Self> {
         if path.as_os_str().len() > MAX_PATH_BYTES {
             return Err(ErrorKind::InvalidFilename.into());
@@ -68,9 +93,7 @@ pub struct Walk {
 impl Walk {
     /// Returns the entry of `root`, and the walk through its content.
     pub fn start(root: &Path) -> io::Result<(Entry, Self)> {
-        // The operator may have replaced the top directory with a link. A container cannot.
-        // The dot follows that link. Resolving the path would break one through `/proc/PID/root`.
-        let top = Entry::open(CWD, &root.join("."), ".".into())?;
+        let top = Entry::top(root)?;
 
         let mut walk = Self {
             directories: Vec::new(),

@@ -1,13 +1,15 @@
-//! A writer of tar entries with the attributes that the engine's own archives have.
+//! A writer of tar entries, with the extended attributes and the holes of their files.
 //!
 //! `tar::Builder` is unsuitable. It normalizes the targets of links, and it ends the archive when
 //! it is dropped, even after an error.
 
 use super::walk::Entry;
+use crate::volumes::attributes::{self, InheritanceGuard, Records};
+use crate::volumes::sparse::SparseMap;
 use hyper::body::Bytes;
-use rustix::io::Errno;
 use std::fs::{File, Metadata};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
@@ -17,14 +19,15 @@ const BLOCK_BYTES: usize = 512;
 const PART_BYTES: usize = 256 * 1024;
 /// The size of a header's fields for the name and for the target of a link.
 const NAME_BYTES: usize = 100;
-/// The only extended attribute that the engine copies.
-const CAPABILITY: &str = "security.capability";
+/// The name in the header of a sparse file. Its records have the real one.
+const SPARSE_NAME: &[u8] = b"./GNUSparseFile.0/file";
 
 /// Writes entries to a channel. All methods block, and fail if the channel is closed.
 pub struct ArchiveWriter {
     /// The next part. It always starts at the beginning of a block.
     part: Vec<u8>,
     out: mpsc::Sender<Bytes>,
+    inheritance: InheritanceGuard,
 }
 
 impl ArchiveWriter {
@@ -32,6 +35,7 @@ impl ArchiveWriter {
         Self {
             part: Vec::new(),
             out,
+            inheritance: InheritanceGuard::default(),
         }
     }
 
@@ -43,16 +47,55 @@ impl ArchiveWriter {
     /// Writes a regular file as `name`. If `content` fails or ends early, the entry is filled with
     /// zeros, so the archive can continue after that error.
     pub fn append_file(&mut self, name: &[u8], entry: &Entry, content: &File) -> io::Result<()> {
-        let mut missing = entry.metadata.len();
-        let mut header = header_with(&entry.metadata, EntryType::Regular);
-        header.set_size(missing);
-        self.append_capability(entry)?;
-        self.append_header(header, name, b"")?;
+        let metadata = &entry.metadata;
+        let mut records = self.attributes_of(entry, EntryType::Regular)?;
 
-        let result = self.append_content(content, &mut missing);
-        self.append_content(io::repeat(0), &mut missing)?;
+        let Some(map) = SparseMap::of(content, metadata)? else {
+            let mut header = header_with(Header::new_gnu(), metadata, EntryType::Regular);
+            header.set_size(metadata.len());
+            self.append_records(&records)?;
+            self.append_header(header, name, b"")?;
+
+            let whole = 0..metadata.len();
+            return self.append_regions(content, &[whole]);
+        };
+
+        // GNU tar reads the records of a sparse file only after a header of this format.
+        let mut header = header_with(Header::new_ustar(), metadata, EntryType::Regular);
+        let encoded = map.encode();
+        header.set_size(encoded.len() as u64 + map.data_bytes());
+        records.extend(map.records(name));
+        self.append_records(&records)?;
+        self.append_header(header, SPARSE_NAME, b"")?;
+
+        self.part.extend(encoded);
+        self.append_regions(content, &map.regions)
+    }
+
+    /// Writes these `regions` of `content`. After an error, it writes zeros for the rest.
+    fn append_regions(&mut self, content: &File, regions: &[Range<u64>]) -> io::Result<()> {
+        let mut result = Ok(());
+
+        for region in regions {
+            let mut missing = region.end - region.start;
+            if result.is_ok() {
+                result = self.append_from(content, region.start, &mut missing);
+            }
+            self.append_content(io::repeat(0), &mut missing)?;
+        }
+
         self.end_block();
         result
+    }
+
+    fn append_from(
+        &mut self,
+        mut content: &File,
+        offset: u64,
+        missing: &mut u64,
+    ) -> io::Result<()> {
+        content.seek(SeekFrom::Start(offset))?;
+        self.append_content(content, missing)
     }
 
     /// Writes a hard link to the earlier entry `target`.
@@ -62,9 +105,12 @@ impl ArchiveWriter {
         entry: &Entry,
         target: &[u8],
     ) -> io::Result<()> {
-        // The engine sets the owner of a link again, which removes the file's capabilities.
-        self.append_capability(entry)?;
-        self.append_header(header_with(&entry.metadata, EntryType::Link), name, target)
+        // A destination of an earlier release would otherwise lose the file's capabilities.
+        let records = self.attributes_of(entry, EntryType::Link)?;
+        self.append_records(&records)?;
+
+        let header = header_with(Header::new_gnu(), &entry.metadata, EntryType::Link);
+        self.append_header(header, name, target)
     }
 
     /// Writes a directory, a symbolic link, a named pipe or a device file.
@@ -79,7 +125,7 @@ impl ArchiveWriter {
             _ => return Err(io::Error::other("unsupported type of file")),
         };
 
-        let mut header = header_with(metadata, kind);
+        let mut header = header_with(Header::new_gnu(), metadata, kind);
         let device = metadata.rdev() as rustix::fs::Dev;
         header.set_device_major(rustix::fs::major(device))?;
         header.set_device_minor(rustix::fs::minor(device))?;
@@ -88,6 +134,8 @@ impl ArchiveWriter {
             EntryType::Symlink => entry.link_target()?,
             _ => Vec::new(),
         };
+        let records = self.attributes_of(entry, kind)?;
+        self.append_records(&records)?;
         self.append_header(header, name, &target)
     }
 
@@ -127,23 +175,14 @@ impl ArchiveWriter {
         Ok(())
     }
 
-    fn append_capability(&mut self, entry: &Entry) -> io::Result<()> {
-        if !entry.metadata.is_file() {
-            return Ok(());
-        }
+    fn attributes_of(&mut self, entry: &Entry, kind: EntryType) -> io::Result<Records> {
+        let mut records = attributes::read(&entry.pinned_path())?;
+        self.inheritance.complete(kind, &mut records);
+        Ok(records)
+    }
 
-        // The kernel's format has at most 24 bytes.
-        let mut value = [0_u8; 32];
-        let length = match rustix::fs::getxattr(entry.pinned_path(), CAPABILITY, &mut value[..]) {
-            Ok(length) => length,
-            Err(Errno::NODATA | Errno::NOTSUP) => return Ok(()),
-            Err(error) => return Err(error.into()),
-        };
-
-        let key = format!("SCHILY.xattr.{CAPABILITY}");
-        let mut builder = tar::Builder::new(Vec::new());
-        builder.append_pax_extensions([(key.as_str(), &value[..length])])?;
-        self.part.append(builder.get_mut());
+    fn append_records(&mut self, records: &Records) -> io::Result<()> {
+        self.part.extend(attributes::encode(records)?);
         Ok(())
     }
 
@@ -188,8 +227,10 @@ fn new_header(kind: EntryType) -> Header {
     header
 }
 
-fn header_with(metadata: &Metadata, kind: EntryType) -> Header {
-    let mut header = new_header(kind);
+/// Fills a blank `header` with the attributes of a file, and with the size 0.
+fn header_with(mut header: Header, metadata: &Metadata, kind: EntryType) -> Header {
+    header.set_entry_type(kind);
+    header.set_size(0);
     header.set_mode(metadata.mode() & 0o7777);
     header.set_uid(metadata.uid().into());
     header.set_gid(metadata.gid().into());
