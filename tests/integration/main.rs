@@ -16,6 +16,8 @@ mod cluster_backup;
 mod conformance;
 #[path = "../conformance/engine_driver.rs"]
 mod engine_driver;
+#[path = "../generated/mod.rs"]
+mod generated;
 mod https;
 mod jobs;
 mod services;
@@ -48,6 +50,7 @@ mod operation;
 mod overload;
 mod peer_cli;
 mod ports;
+mod promises;
 mod queue;
 mod reference;
 mod releases;

@@ -41,6 +41,8 @@ mod examples;
 mod exec;
 mod faults;
 mod firewall;
+#[path = "../../../../tests/generated/mod.rs"]
+mod generated;
 mod held_ports;
 mod https;
 mod images;
@@ -56,6 +58,7 @@ mod newer_engine;
 mod operation;
 mod port_forward;
 mod private_ports;
+mod promises;
 mod registries;
 mod release_image;
 mod releases;

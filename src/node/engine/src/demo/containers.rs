@@ -6,9 +6,10 @@
 mod addresses;
 mod process;
 
+use super::files::FileSystem;
 use super::greeter::{Behavior, SignalState};
 use super::log::ContainerLog;
-use super::{Host, Image, engine_down_error};
+use super::{DemoEngine, Host, Image, engine_down_error};
 use crate::usage::ContainerUsage;
 use crate::volumes::VolumeUser;
 use crate::{not_owned_error, refused};
@@ -21,7 +22,7 @@ use peer_model::ids::TaskId;
 use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::time::WallTime;
 use process::{ProcessConfig, run_process};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -63,6 +64,8 @@ struct Container {
     plan: ContainerPlan,
     observed: ObservedContainer,
     log: Arc<ContainerLog>,
+    /// The paths of the files that are deleted with the container.
+    own_files: Arc<Mutex<BTreeSet<String>>>,
     /// The container's process, while it runs.
     handle: Option<ProcessHandle>,
 }
@@ -331,6 +334,20 @@ impl ContainerStore {
         })
     }
 
+    /// Returns the file system of the container `id`, if it runs. `engine` has its volumes.
+    pub fn file_system(&self, id: &str, engine: &DemoEngine) -> Option<FileSystem> {
+        self.with_containers(|containers| {
+            let mut running = containers.values().filter(|c| c.handle.is_some());
+            let container = running.find(|c| c.observed.id == id)?;
+
+            Some(FileSystem {
+                plan: container.plan.clone(),
+                engine: engine.on_host(&container.host.name),
+                own_files: container.own_files.clone(),
+            })
+        })
+    }
+
     /// Returns the containers on `host` that mount `volume`.
     pub fn volume_users(&self, host: &Host, volume: &str) -> Vec<VolumeUser> {
         self.with_containers(|containers| {
@@ -455,6 +472,7 @@ impl Container {
             plan: plan.clone(),
             observed,
             log: Arc::new(ContainerLog::new(plan.task)),
+            own_files: Arc::default(),
             handle: None,
         }
     }

@@ -7,6 +7,7 @@
 //! - `demo/greeter:sick`: serves requests, but its health check never passes.
 //! - `demo/greeter:flaky`: is healthy, but responds to every fifth request with status 500.
 //! - `demo/greeter:slow`: is healthy, but responds after 100 ms.
+//! - `demo/greeter:volume`: declares the volume `/data/state`.
 //! - `demo/job:1`: logs a greeting and exits with code 0.
 //!
 //! A container listens on `$PORT`, or on the target of its first host-mode port, or on 5000.
@@ -23,9 +24,12 @@
 //! A container's *owner* is the cluster and node that created it.
 
 mod containers;
+mod files;
 pub mod greeter;
 mod log;
 mod volumes;
+
+pub use files::FileSystem;
 
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, refused};
@@ -125,6 +129,11 @@ impl DemoEngine {
     /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
         self.store.file(task, target)
+    }
+
+    /// Returns the file system of the container `id`, if it runs.
+    pub fn file_system(&self, id: &str) -> Option<FileSystem> {
+        self.store.file_system(id, self)
     }
 
     /// Returns simulated counters of the container `id`.
@@ -236,8 +245,9 @@ impl Engine for DemoEngine {
                 sleep(PULL_LATENCY).await;
                 Image::find(&image).map(drop).map_err(refused)
             }
-            EngineOp::Create(plan) => {
+            EngineOp::Create(mut plan) => {
                 sleep(CREATE_LATENCY).await;
+                files::add_image_volumes(&mut plan);
                 self.prepare_volumes(&plan)?;
                 self.store.create(owner, &plan, &self.host)
             }
@@ -304,11 +314,12 @@ enum Image {
     Sick,
     Flaky,
     Slow,
+    Volume,
     Job,
 }
 
-const AVAILABLE_IMAGES: &str =
-    "(the demo engine has only demo/greeter:1, :2, :bad, :sick, :flaky, :slow and demo/job:1)";
+const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick, :flaky, :slow, :volume and \
+     demo/job:1)";
 
 /// The reason why an image does not exist, with the same text as the Docker Engine's error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -339,6 +350,7 @@ impl Image {
             "demo/greeter:sick" => Ok(Self::Sick),
             "demo/greeter:flaky" => Ok(Self::Flaky),
             "demo/greeter:slow" => Ok(Self::Slow),
+            "demo/greeter:volume" => Ok(Self::Volume),
             "demo/job:1" => Ok(Self::Job),
             _ if repository == "demo/greeter" => Err(PullError::UnknownTag { name }),
             _ => Err(PullError::UnknownRepository {

@@ -49,6 +49,7 @@ impl ProcessConfig {
             Image::Sick => "sick".to_owned(),
             Image::Flaky => "flaky".to_owned(),
             Image::Slow => "slow".to_owned(),
+            Image::Volume => "volume".to_owned(),
             Image::Job => "job".to_owned(),
         };
         let greeting = format!(
