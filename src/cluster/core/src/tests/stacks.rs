@@ -4,8 +4,8 @@
 mod backup;
 mod conditions;
 mod data;
-mod rollbacks;
 mod restarts;
+mod rollbacks;
 
 use super::*;
 use crate::io::StackError;

@@ -28,8 +28,8 @@ use super::protocol::{
 };
 use super::space::MEASURE_TIME;
 use super::{VolumeError, VolumeService};
-use peer_api_types::{AnonymousVolumes, SwarmVolume};
 use crate::SnapshotScope;
+use peer_api_types::{AnonymousVolumes, SwarmVolume};
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
 use peer_model::backups::RepositoryAccess;
