@@ -85,6 +85,7 @@ fn release() -> Release {
         versions: vec!["shop_key.v2".into()],
         steps: vec![step],
         to_prune: vec!["shop_old".into()],
+        interrupted: Default::default(),
         changes: vec![Change {
             verb: Verb::Update,
             kind: Some(ObjectKind::Secret),

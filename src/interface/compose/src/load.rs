@@ -199,10 +199,7 @@ impl Loader {
     /// itself has another name.
     pub fn is_named_like_service(&self, stack: &Stack) -> bool {
         let mut services = stack.services.iter();
-        let is_service = services.any(|service| service.short_name == self.stack)
-            || stack
-                .disabled_services
-                .contains(&format!("{0}_{0}", self.stack));
+        let is_service = services.any(|service| service.short_name == self.stack);
 
         is_service && !self.find_name().is_ok_and(|name| name == self.stack)
     }

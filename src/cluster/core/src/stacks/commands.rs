@@ -197,6 +197,7 @@ impl Accepted {
             failures: Vec::new(),
             notes: Vec::new(),
             grant: submitter.grant,
+            interrupted: BTreeSet::new(),
         };
         Self { stack, release }
     }

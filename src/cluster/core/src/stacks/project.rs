@@ -10,7 +10,7 @@ use crate::cluster::ClusterState;
 use crate::command::audit::printable;
 use crate::io::StackError;
 use peer_api_types::Project;
-use peer_model::stacks::{Cause, Release};
+use peer_model::stacks::Release;
 
 /// Fails if `stack` has services or volumes of another project than `given`.
 pub fn check_same(stack: &str, given: &Project, cluster: &ClusterState) -> Result<(), StackError> {
@@ -31,17 +31,15 @@ pub fn check_same(stack: &str, given: &Project, cluster: &ClusterState) -> Resul
     )))
 }
 
-/// Returns the project of the last deploy that has named one, or else that of the stack's volumes.
+/// Returns the project of the last release that has named one, or else that of the stack's volumes.
 pub fn of_stack(stack: &str, cluster: &ClusterState) -> Project {
     let history = History::of(stack, &cluster.store);
     let has_effect = |release: &&Release| {
         release.is_active() || release.has_succeeded() || release.has_changed_services()
     };
 
-    let deploys = history
+    let manifests = history
         .newest_first()
-        .filter(|it| it.cause == Cause::Deploy);
-    let manifests = deploys
         .filter(has_effect)
         .flat_map(|it| open_manifest(it.id, cluster));
     let left = last_left_volume(stack, &cluster.store).map(|volume| volume.project.clone());

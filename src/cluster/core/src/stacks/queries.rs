@@ -162,12 +162,7 @@ impl Query<'_> {
             object.version.clone_from(version);
         }
 
-        for service in std::mem::take(&mut manifest.untouched_services) {
-            manifest.disabled_services.remove(service.name());
-            manifest.services.push(service);
-        }
         for service in &mut manifest.services {
-            service.scope = peer_api_types::WriteScope::Whole;
             service.registry_auth = None;
             service.existing_volumes.clear();
         }

@@ -3,7 +3,7 @@
 use super::draft::{Draft, decode_manifest};
 use crate::cluster::{Changes, ClusterState};
 use crate::io::{RequestError, StackError};
-use peer_api_types::Manifest;
+use peer_api_types::{Manifest, WriteScope};
 use peer_model::limits::MAX_VARIABLES_BYTES;
 use peer_model::record::{Key, Value};
 use peer_model::stacks::{Part, PlainPart, ReleaseId, Section, Stack, Variables};
@@ -36,10 +36,19 @@ pub fn open_draft(release: ReleaseId, cluster: &ClusterState) -> Result<Draft, R
     Draft::decode(&manifest, &contents)
 }
 
-/// Returns the manifest of any release that has one.
+/// Returns the manifest of any release that has one, with the whole spec of each of its services.
 pub fn open_manifest(release: ReleaseId, cluster: &ClusterState) -> Result<Manifest, RequestError> {
     let bytes = open_section(release, Section::Manifest, cluster)?;
-    Ok(decode_manifest(&bytes)?)
+    let mut manifest = decode_manifest(&bytes)?;
+
+    for service in std::mem::take(&mut manifest.untouched_services) {
+        manifest.disabled_services.remove(service.name());
+        manifest.services.push(service);
+    }
+    for service in &mut manifest.services {
+        service.scope = WriteScope::Whole;
+    }
+    Ok(manifest)
 }
 
 /// Returns the plaintext of one section. It is empty if the release has none.

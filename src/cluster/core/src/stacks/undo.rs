@@ -168,7 +168,13 @@ fn targets_of_release(
     let positions = BTreeMap::from_iter(services.map(ManifestService::name).zip(0..));
 
     // A rollback runs no hook, and only a success shows that those of the earlier files have run.
-    let is_proven = source.is_some_and(|source| source.phase == Phase::Ended(Outcome::Succeeded));
+    let history = History::of(&release.stack, &cluster.store);
+    let is_proven = source.is_some_and(|source| {
+        let writers = [source, history.whole_release_of(source)];
+        writers
+            .iter()
+            .all(|it| it.phase == Phase::Ended(Outcome::Succeeded))
+    });
 
     let mut targets = Vec::new();
     for name in release.removed_services() {

@@ -200,6 +200,7 @@ fn merge_stack(
     }
 
     let mut manifest = manifest_of(&new);
+    manifest.project = stored.project.clone();
     keep_versions(&mut manifest.objects, stored, base, &new)?;
     Ok(Merged {
         stack: new,

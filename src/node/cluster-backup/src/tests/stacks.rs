@@ -70,6 +70,7 @@ fn release(number: u64, cause: Cause, outcome: Outcome) -> BackupRelease {
         versions: vec!["shop_key.v2".into()],
         steps: Vec::new(),
         to_prune: Vec::new(),
+        interrupted: Default::default(),
         changes: Vec::new(),
         failures: Vec::new(),
         notes: vec!["note".into()],

@@ -93,7 +93,8 @@ impl Volumes {
                 .insert(name.to_owned(), engine_name.to_owned());
         })
         .await?;
-        engine.create_reader(name).await
+        engine.create_reader(name).await?;
+        Ok(())
     }
 
     /// Adopts those of one task's volumes whose paths the service keeps.

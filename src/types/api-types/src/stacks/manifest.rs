@@ -18,8 +18,7 @@ pub struct Manifest {
     pub objects: Vec<ManifestObject>,
     /// The services, each after its dependencies.
     pub services: Vec<ManifestService>,
-    /// The names of services that are neither deployed nor pruned. Only manifests from before format
-    /// version 7 have any.
+    /// The names of services that are neither deployed nor pruned.
     pub disabled_services: BTreeSet<String>,
     /// The repository that has the files.
     pub project: Project,

@@ -43,7 +43,6 @@ mod volumes;
 pub use at_most_once::{
     STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
 };
-pub(crate) use backups::LABEL_PREFIX as BACKUP_LABEL_PREFIX;
 pub use backups::scope::DumpedVolume;
 pub use backups::{
     BackupMethod, BackupPolicy, Consistency, DUMP_VOLUME_LABEL, InvalidConsistency,

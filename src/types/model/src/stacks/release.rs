@@ -68,6 +68,12 @@ pub struct Release {
     /// The record's [envelope](crate::wire::envelope) appends it as version 5, if it is set.
     #[serde(skip)]
     pub grant: Option<Grant>,
+    /// The services that it has removed while they had not completed. Creating one of them again
+    /// repeats no finished work.
+    ///
+    /// The envelope appends it after `grant` as version 7, if it has any.
+    #[serde(skip)]
+    pub interrupted: BTreeSet<String>,
 }
 
 /// The reason for a release.

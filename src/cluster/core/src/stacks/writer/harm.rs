@@ -5,7 +5,9 @@
 //! data.
 
 use crate::cluster::ClusterState;
+use crate::stacks::history::History;
 use crate::volumes::hidden::SpecChange;
+use peer_api_types::ManifestService;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::services::progress::RolloutVerdict;
@@ -54,9 +56,25 @@ impl Harm {
         None
     }
 
-    /// Returns true if creating a pruned service again would repeat its work.
-    pub fn is_done_by_creating(spec: &ServiceSpec) -> bool {
-        spec.schedule.is_none() && (spec.mode.is_job() || is_one_shot(spec))
+    /// Returns true if creating a removed service again may repeat its work. `spec` is the parsed
+    /// spec of `entry`.
+    pub fn is_done_by_creating(
+        entry: &ManifestService,
+        spec: &ServiceSpec,
+        history: &History<'_>,
+    ) -> bool {
+        if spec.schedule.is_some() {
+            return false;
+        }
+        if spec.mode.is_job() {
+            return true;
+        }
+
+        // A database can have the restart policy of a script. Its removal has shown which it is.
+        let name = entry.name();
+        let mut releases = history.newest_first();
+        let removal = releases.find(|it| it.removed_services().any(|removed| removed == name));
+        is_one_shot(spec) && !removal.is_some_and(|release| release.interrupted.contains(name))
     }
 
     /// Returns the reason as a clause.
@@ -87,6 +105,15 @@ pub fn may_upgrade_data(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 
     let bases = new.labels.get(BUILT_LABEL);
     bases.is_none() || bases != old.labels.get(BUILT_LABEL)
+}
+
+/// Returns true if a task of the service has done its work, and has ended by itself.
+pub fn has_completed_task(service: &Service, cluster: &ClusterState) -> bool {
+    let store = &cluster.store;
+    let mut statuses = store
+        .tasks_of(service.id)
+        .filter_map(|task| store.status_of(task));
+    statuses.any(|status| status.phase == TaskPhase::Complete)
 }
 
 fn is_suspended(spec: &ServiceSpec) -> bool {

@@ -1,7 +1,7 @@
 //! The writes of a release's services.
 
 use super::Writer;
-use super::harm::Harm;
+use super::harm::{Harm, has_completed_task};
 use super::restarts::{defer_implied_policy, has_stopped_replica};
 use super::restore::Restoration;
 use crate::cluster::ClusterState;
@@ -9,6 +9,7 @@ use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::services::commands::ServiceValidator;
 use crate::services::guards::tightened_routes;
+use crate::stacks::history::History;
 use crate::stacks::plan::service_part;
 use crate::stacks::{Deployed, Refusal};
 use crate::trust::sealing::{auth_context, open_spec};
@@ -96,6 +97,10 @@ impl Writer<'_> {
         };
 
         let id = deployed.service.id;
+        if !has_completed_task(deployed.service, self.cluster()) {
+            self.release.interrupted.insert(name.to_owned());
+        }
+
         let write = ServiceValidator::new(self.trial.cluster).remove(id, None)?;
         let leftovers = crate::stacks::leftovers_of_service(id, self.cluster(), self.now.wall);
         let write = write.with(leftovers, Vec::new());
@@ -191,8 +196,8 @@ impl Writer<'_> {
         let is_rollback = self.release.cause.is_rollback();
         if is_rollback {
             let parsed = parse_without_files(spec.clone())?;
-            // An implied restart policy does not declare that the service ends. Databases have it too.
-            if !entry.has_implied_restart && Harm::is_done_by_creating(&parsed) {
+            let history = History::of(&self.release.stack, &self.cluster().store);
+            if Harm::is_done_by_creating(entry, &parsed, &history) {
                 return Ok(self.step_after(Restoration::Harmful(Harm::RepeatsWork), name));
             }
 

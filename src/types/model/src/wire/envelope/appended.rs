@@ -13,6 +13,7 @@ use crate::wire::codec;
 use crate::wire::version::Feature;
 use peer_api_types::Project;
 use serde::de;
+use std::collections::BTreeSet;
 
 impl Value {
     /// Encodes the fields that were added after the version in the `record_kinds!` table. A value
@@ -40,6 +41,10 @@ impl Value {
             Value::ApiClient(client) if !client.restricted.is_empty() => Some(RawValue {
                 version: GRANTS_SINCE,
                 bytes: codec::encode_nested(&client.restricted),
+            }),
+            Value::Release(release) if !release.interrupted.is_empty() => Some(RawValue {
+                version: Feature::LATEST.since,
+                bytes: codec::encode_nested(&(&release.grant, &release.interrupted)),
             }),
             Value::Release(release) if release.grant.is_some() => Some(RawValue {
                 version: GRANTS_SINCE,
@@ -85,6 +90,16 @@ impl Value {
             Value::ApiClient(client) => {
                 let rest = read_appended(&extension.bytes, &mut client.restricted);
                 (GRANTS_SINCE, rest)
+            }
+            Value::Release(release)
+                if extension.version >= Feature::LATEST.since
+                    && let Ok(((grant, interrupted), rest)) =
+                        codec::decode_headerless::<(_, BTreeSet<String>)>(&extension.bytes)
+                    && !interrupted.is_empty() =>
+            {
+                release.grant = grant;
+                release.interrupted = interrupted;
+                (Feature::LATEST.since, Some(rest))
             }
             Value::Release(release) => {
                 let rest = read_appended(&extension.bytes, &mut release.grant);
