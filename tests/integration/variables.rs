@@ -78,7 +78,7 @@ async fn variable_leaves_alone_what_a_partial_rollback_has_kept() {
 #[tokio::test(flavor = "multi_thread")]
 async fn variable_keeps_the_changes_of_operators() {
     let cli = start().await;
-    let update = "service update --image demo/greeter:3 --env-add A=b --replicas 2 shop_web";
+    let update = "service update --image demo/greeter:2 --env-add A=b --replicas 2 shop_web";
     cli.run(0, update).await;
     cli.run(0, "service update --env-add CACHE=9 shop_db").await;
     cli.run(0, "service rm shop_worker").await;
@@ -93,7 +93,7 @@ async fn variable_keeps_the_changes_of_operators() {
 
     let web = container(&cli, "web").await;
     assert_eq!(web["Env"], json!(["A=b", "L=debug"]));
-    assert_eq!(web["Image"], "demo/greeter:3");
+    assert_eq!(web["Image"], "demo/greeter:2");
     assert_eq!(web["Secrets"][0]["SecretName"], "shop_key.v2");
     let mode = service(&cli, "web").await["Spec"]["Mode"].clone();
     assert_eq!(mode["Replicated"]["Replicas"], 2);

@@ -20,7 +20,8 @@ services:
       - {image: 'demo/job:1', command: 'migrate ${PW}', environment: ['A=${PW}']}
       - {image: 'demo/job:1', command: 'seed ${PW}'}
     deploy:
-      labels: {token: '${PW}', peer.backup.dump-command: 'dump -p${PW}'}
+      labels: {token: '${PW}', peer.backup.dump-command: 'dump -p${PW}',
+        peer.backup.dump-volume: /data}
       update_config: {monitor: 100ms}
 volumes:
   data:

@@ -36,6 +36,12 @@ async fn create_object(node: &RunningAgent, kind: ObjectKind, spec: Value, data:
 /// Creates a service on `target` with a secret, a config, an environment and credentials. The
 /// config is a template that includes the environment. Returns the task.
 async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
+    // A sealed field needs the protocol version of each member.
+    node.wait_until("the target is described", move |core| {
+        core.inspect().store().description(target).is_some()
+    })
+    .await;
+
     let secret = create_object(
         node,
         ObjectKind::Secret,

@@ -190,12 +190,16 @@ fn uses_in(section: &'static str, written: &Leaf, context: &Context<'_>) -> Vec<
             continue;
         }
 
-        // The names of labels and of a container's variables are never sealed.
+        // The names of labels and variables, and the address of a volume's server, are never sealed.
         let is_in_name = section == "services"
             && written.is_assignment()
             && name_of(&written.text).contains('$')
             && name_of(&expanded.text).contains(value);
-        let (place, treatment) = if is_in_name {
+        let is_in_address = section == "volumes"
+            && SealedField::locating_parts(&expanded.text)
+                .iter()
+                .any(|part| part.contains(value));
+        let (place, treatment) = if is_in_name || is_in_address {
             (expanded.clone(), Treatment::Expose)
         } else if section == "services" {
             let place = expanded.clone().normalized();

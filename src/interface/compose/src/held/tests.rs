@@ -84,6 +84,14 @@ fn volume_seals_its_options_and_exposes_its_device() {
 }
 
 #[test]
+fn volume_exposes_the_address_of_its_server() {
+    let text = "{services: {a: {image: x, volumes: ['v:/d']}},
+        volumes: {v: {driver_opts: {type: nfs, o: 'addr=$PW,rw', device: ':/share'}}}}";
+
+    assert_eq!(outcome(text), "[] [] volumes.v.driver_opts.o");
+}
+
+#[test]
 fn extended_service_is_sealed_and_disabled_one_exposes_nothing() {
     let text = "services: {a: {extends: b, profiles: !reset [], hostname: own},
         b: {image: x, command: run $PW, hostname: $PW, profiles: [other]}}";

@@ -24,8 +24,6 @@ pub const SEALED_LABEL: &str = "com.peer.sealed";
 /// Precedes the ciphertext in a placeholder.
 const PREFIX: &str = "PEER_SEALED:";
 const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
-/// The parts of a volume's option from which the cluster learns where the data is.
-const STORAGE_WORDS: [&str; 2] = ["bind", "addr="];
 
 /// One entry of [`SEALED_LABEL`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,6 +84,16 @@ impl SealedField {
         !["type", "device"].contains(&key)
     }
 
+    /// Returns the parts of a volume's option, such as `addr=10.0.0.5`, from which the cluster learns
+    /// where the data is. Its placeholder keeps them.
+    pub fn locating_parts(option: &str) -> Vec<&str> {
+        let is_locating = |part: &&str| match part.split_once('=') {
+            Some((name, _)) => name.ends_with("addr"),
+            None => *part == "bind",
+        };
+        option.split(',').filter(is_locating).collect()
+    }
+
     /// Returns the JSON pointer of a container's field in the canonical `spec`.
     fn pointer_in_task(&self, spec: &Value) -> Option<String> {
         Some(match self {
@@ -120,10 +128,9 @@ impl SealedField {
             Self::Dir => json!(format!("/{token}")),
             Self::Label(key) if key == PRE_START_LABEL => json!(steps_placeholder(text, token)),
             Self::VolumeOption { .. } => {
-                let mut words = Vec::from_iter(STORAGE_WORDS);
-                words.retain(|word| text.contains(word));
-                words.push(&token);
-                json!(words.join(","))
+                let mut parts = Self::locating_parts(text);
+                parts.push(&token);
+                json!(parts.join(","))
             }
             Self::User | Self::Label(_) | Self::LogOption(_) => json!(token),
         }

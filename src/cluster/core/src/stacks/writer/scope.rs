@@ -4,6 +4,7 @@
 //! that the service keeps what an operator or a rollback has done to it.
 
 use super::Writer;
+use super::restarts::defer_implied_policy;
 use super::services::{api_spec, canonical_json, keep_operator_settings, open_revision};
 use crate::io::{RequestError, StackError};
 use peer_api_types::{EarlierSpec, ManifestService, ServiceSpec, WriteScope};
@@ -30,6 +31,13 @@ impl Writer<'_> {
         {
             let mut new = spec.clone();
             keep_operator_settings(&mut new, deployed.spec);
+
+            // A restart policy that waits for the next replacement causes none.
+            if entry.has_implied_restart {
+                Sealing::of_parsed(deployed.spec).write_to(&mut new);
+                defer_implied_policy(&mut new, deployed.service, self.cluster())?;
+                Sealing::of(&spec).write_to(&mut new);
+            }
             Sealing::of_update(&self.deployed_spec(name)?, &new).write_to(&mut spec);
         }
         Ok(spec)
