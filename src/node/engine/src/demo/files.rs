@@ -15,6 +15,14 @@ use std::sync::Arc;
 /// The path that `demo/greeter:volume` declares as a volume.
 const IMAGE_VOLUME: &str = "/data/state";
 
+/// Returns the paths that one of the built-in images declares as volumes.
+pub fn image_volumes(image: &str) -> BTreeSet<String> {
+    match Image::find(image) {
+        Ok(Image::Volume) => BTreeSet::from([IMAGE_VOLUME.to_owned()]),
+        _ => BTreeSet::new(),
+    }
+}
+
 /// Adds a mount for the volume that the image of `plan` declares, as the Docker Engine does.
 pub(super) fn add_image_volumes(plan: &mut ContainerPlan) {
     if Image::find(&plan.spec.container.image) != Ok(Image::Volume) {

@@ -29,7 +29,7 @@ pub mod greeter;
 mod log;
 mod volumes;
 
-pub use files::FileSystem;
+pub use files::{FileSystem, image_volumes};
 
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, refused};

@@ -1,5 +1,6 @@
 //! Handlers for `/peer/stacks`.
 
+mod image_volumes;
 mod submission;
 
 pub use submission::{plan, submit};

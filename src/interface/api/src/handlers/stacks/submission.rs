@@ -3,7 +3,7 @@
 //! The networks, secrets and configs pass the checks of their own handlers here. The core validates
 //! everything else.
 
-use super::{release_created, secret_values};
+use super::{image_volumes, release_created, secret_values};
 use crate::handlers::volumes::provenance;
 use crate::handlers::{networks, secrets};
 use crate::request::{self, ParsedRequest};
@@ -35,6 +35,7 @@ pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
         return response::ok(&response);
     }
 
+    image_volumes::add(api, &mut manifest).await;
     let draft = Draft::new(manifest)?;
     let stack = stack.to_owned();
     let grant = agent_handle::current_grant();
