@@ -38,7 +38,8 @@ async fn create_object(node: &RunningAgent, kind: ObjectKind, spec: Value, data:
 async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
     // A sealed field needs the protocol version of each member.
     node.wait_until("the target is described", move |core| {
-        core.inspect().store().description(target).is_some()
+        let view = core.query().node(target);
+        view.is_some_and(|view| view.description.is_some())
     })
     .await;
 
