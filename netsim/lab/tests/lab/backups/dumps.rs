@@ -118,9 +118,10 @@ fn dump_is_loaded_only_for_the_revision_that_will_run() {
     site.expect_error("volume restore --replace data", "peer service scale db=0");
     assert_eq!(site.in_volume(1, "data", "cat v"), "15");
 
-    // These are the steps of the guide.
+    // These are the steps of that error.
     site.run(
-        "peer service scale db=0; peer volume restore --replace data; peer service scale db=1",
+        "peer service scale db=0; peer service update db
+         peer volume restore --replace data; peer service scale db=1",
     );
     assert_eq!(
         site.run("peer service exec db cat /data/v /data/rows"),

@@ -45,6 +45,12 @@ fn volume_stays_exact_through_moves_archives_and_conversions() {
     run("peer volume move data node1");
     check(1, "data", "a move back");
 
+    // The outdated copy would block the conversion back on that node.
+    cluster.run(
+        2,
+        "docker ps -aq --filter volume=data | xargs -r docker rm && docker volume rm data",
+    );
+
     run("peer volume export data | peer volume import --node node2 stopped -");
     check(2, "stopped", "an export and an import");
 

@@ -297,9 +297,9 @@ fn load_plan(part: &Part, scope: Option<DumpScope>) -> Result<LoadPlan, Operatio
     let Some(loader) = scope.loader else {
         let service = &scope.service_name;
         return Err(refusal(format!(
-            "which the unfinished update of {service} would load for a task of the revision before \
-             it: run `peer service rollback {service}`, and repeat this command; to load it with \
-             the new revision, run `peer service scale {service}=0` instead"
+            "and the update of {service} is paused or waits for its hook, so its task might not \
+             read the loaded files: first run `peer service rollback {service}`, or, for the new \
+             revision, `peer service scale {service}=0` and `peer service update {service}`"
         )));
     };
 
