@@ -26,7 +26,7 @@ services:
 volumes:
   data:
   share:
-    driver_opts: {type: cifs, device: //server/share, o: 'addr=server,password=${PW}'}
+    driver_opts: {type: cifs, device: //server/share, o: 'addr=server,password=${SHARE:-none}'}
 ";
 
 async fn tasks(company: &Company) -> String {
@@ -39,17 +39,16 @@ async fn tasks(company: &Company) -> String {
 async fn held_value_reaches_tasks_but_no_reader_and_no_disk() {
     let company = Company::start().await;
     company.cli.write_file("compose.yaml", PROJECT);
-    company.admin("env set PW=hunter1").await;
+    company.admin("env set PW=hunter1 SHARE=hunter0").await;
     company.admin("deploy").await;
     company.admin("env set PW=hunter2").await;
     company
         .admin("service update --label-add a=b shop_web")
         .await;
 
-    let spec = company
-        .admin("service inspect --format {{json.Spec}} shop_web")
-        .await;
-    assert_eq!(spec.matches("hunter2").count(), 13, "{spec}");
+    let spec = company.cli.demo.get(0, "/services/shop_web").await["Spec"].to_string();
+    assert_eq!(spec.matches("hunter2").count(), 12, "{spec}");
+    assert!(spec.contains("password=hunter0"), "{spec}");
     let hook = company.admin("service inspect shop_web.pre-start").await;
     assert!(
         hook.contains("hunter2") && !hook.contains("PEER_SEALED"),
