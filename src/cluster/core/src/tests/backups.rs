@@ -255,6 +255,7 @@ fn sealed_scripts_are_opened_for_their_work_and_stored_nowhere() {
     let keys = ["peer.backup.dump-command", "peer.backup.restore-command"];
     spec["Labels"][keys[0]] = json!("dump -phunter2");
     spec["Labels"][keys[1]] = json!("load -phunter2");
+    spec["Labels"]["peer.backup.dump-volume"] = json!("/d");
     let sealed = json!(keys.map(|key| json!({"Label": key})));
     spec["Labels"][peer_model::spec::SEALED_LABEL] = json!(sealed.to_string());
     cluster.update_database(&spec).unwrap();

@@ -9,7 +9,7 @@ fn load(text: &str) -> Stack {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("compose.yaml");
     std::fs::write(&file, text).unwrap();
-    std::fs::write(dir.path().join(".env"), "URL=db://${PW}\nSAME=hunter2\n").unwrap();
+    std::fs::write(dir.path().join(".env"), "URL=db://${PW}\n").unwrap();
 
     let options = LoadOptions {
         files: &[file],
@@ -59,7 +59,7 @@ fn each_key_of_service_is_sealed_exposed_or_harmless() {
         ("labels: ['${PW}=x']", "[] [] services.a.labels"),
         ("environment: [$PW]", "[] [] services.a.environment"),
         ("environment: [A=$PW, PW]", "[] [] "),
-        ("command: 'run ${PW:+x} $SAME', hostname: $SAME", "[] [] "),
+        ("command: 'run ${PW:+x}', hostname: hunter2", "[] [] "),
         (
             "deploy: {labels: {peer.route.a: 'host=${PW}.test,target=80'}}",
             "[] [] ",
@@ -73,22 +73,22 @@ fn each_key_of_service_is_sealed_exposed_or_harmless() {
 
 #[test]
 fn volume_seals_its_options_and_exposes_its_device() {
-    let text = "{services: {a: {image: x, volumes: ['v:/d']}},
-        volumes: {v: {driver_opts: {type: cifs, o: password=$PW, device: //s/$PW}}}}";
+    let text = "{services: {a: {image: x, volumes: ['share:/d']}},
+        volumes: {share: {driver_opts: {type: cifs, o: password=$PW, device: //s/$PW}}}}";
 
     let sealed = json!([{"VolumeOption": {"target": "/d", "key": "o"}}]);
     assert_eq!(
         outcome(text),
-        format!("[] {sealed} volumes.v.driver_opts.device")
+        format!("[] {sealed} volumes.share.driver_opts.device")
     );
 }
 
 #[test]
 fn volume_exposes_the_address_of_its_server() {
-    let text = "{services: {a: {image: x, volumes: ['v:/d']}},
-        volumes: {v: {driver_opts: {type: nfs, o: 'addr=$PW,rw', device: ':/share'}}}}";
+    let text = "{services: {a: {image: x, volumes: ['share:/d']}},
+        volumes: {share: {driver_opts: {type: nfs, o: 'addr=$PW,rw', device: ':/share'}}}}";
 
-    assert_eq!(outcome(text), "[] [] volumes.v.driver_opts.o");
+    assert_eq!(outcome(text), "[] [] volumes.share.driver_opts.o");
 }
 
 #[test]
