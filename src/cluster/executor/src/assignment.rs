@@ -37,6 +37,8 @@ pub struct Assignment {
     pub volumes: Vec<String>,
     /// What becomes of the container's anonymous volumes.
     pub anonymous_volumes: AnonymousVolumes,
+    /// The data of the service's last task that has run, which may be this one.
+    pub earlier_volumes: EarlierVolumes,
     /// For a one-off task that must not share `volumes` with its owner, that service.
     pub volume_owner: Option<ServiceId>,
     /// If set, no image is pulled and no container is created, and the task's status shows this
@@ -61,7 +63,5 @@ pub enum AnonymousVolumes {
         /// The paths from the task's status that [`Assignment::start_blocked`] and
         /// [`Assignment::volumes`] already cover. A container with another one does not start.
         known_paths: Vec<String>,
-        /// The data of the service's last task.
-        earlier: EarlierVolumes,
     },
 }

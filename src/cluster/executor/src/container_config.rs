@@ -97,9 +97,7 @@ pub(super) fn build_container_config(
     };
 
     // Name the anonymous volumes of the spec and of the last task. The engine adds the image's.
-    if let AnonymousVolumes::Kept { earlier, .. } = &assignment.anonymous_volumes {
-        plan.name_anonymous_volumes(&earlier.inherited);
-    }
+    plan.name_anonymous_volumes(&assignment.earlier_volumes.inherited);
 
     expand_file_templates(&mut plan);
     plan

@@ -117,7 +117,7 @@ impl TaskMachine {
     /// Publishing that status causes a new assignment.
     pub(super) fn has_unknown_volumes(&self) -> bool {
         let assignment = self.assignment.as_ref();
-        let Some(AnonymousVolumes::Kept { known_paths, .. }) =
+        let Some(AnonymousVolumes::Kept { known_paths }) =
             assignment.map(|assignment| &assignment.anonymous_volumes)
         else {
             return false;
@@ -126,15 +126,20 @@ impl TaskMachine {
         paths.any(|path| !known_paths.contains(path))
     }
 
-    /// Returns why the created container must not start: a volume of its image would hide data.
+    /// Returns why the created container must not start: a volume of its image would hide or lose
+    /// data.
     pub(super) fn volume_conflict(&mut self, ctx: &TaskContext<'_>) -> Option<String> {
         self.record_anonymous_volumes(ctx);
 
         let assignment = self.assignment.as_ref()?;
-        let AnonymousVolumes::Kept { earlier, .. } = &assignment.anonymous_volumes else {
-            return None;
-        };
-        earlier.conflict(assignment.spec.as_ref()?, &self.status.anonymous_volumes)
+        let spec = assignment.spec.as_ref()?;
+        let earlier = &assignment.earlier_volumes;
+
+        let paths = &self.status.anonymous_volumes;
+        match assignment.anonymous_volumes {
+            AnonymousVolumes::Kept { .. } => earlier.hidden_data(spec, paths),
+            AnonymousVolumes::Disposable => earlier.lost_writes(spec, paths),
+        }
     }
 
     /// Shows the wait for an earlier writer in the status and schedules the next check, or ends the

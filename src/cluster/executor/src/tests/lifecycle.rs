@@ -603,10 +603,7 @@ fn task_starts_only_after_its_assignment_covers_its_anonymous_volume() {
         options: Default::default(),
     }];
     let knowing = |known_paths| Assignment {
-        anonymous_volumes: crate::AnonymousVolumes::Kept {
-            known_paths,
-            earlier: Default::default(),
-        },
+        anonymous_volumes: crate::AnonymousVolumes::Kept { known_paths },
         ..assignment(1, DesiredState::Running, with_volume.clone())
     };
 

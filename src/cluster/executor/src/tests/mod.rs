@@ -116,6 +116,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         start_blocked: None,
         stored_status: None,
         anonymous_volumes: crate::AnonymousVolumes::Disposable,
+        earlier_volumes: Default::default(),
         volume_owner: None,
     }
 }

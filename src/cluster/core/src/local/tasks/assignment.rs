@@ -152,7 +152,8 @@ impl LocalTasks {
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
             volumes: exclusive_volumes,
-            anonymous_volumes: anonymous_volumes(latest_spec, stored_status, task, store, specs),
+            anonymous_volumes: anonymous_volumes(latest_spec, stored_status),
+            earlier_volumes: earlier_volumes(task, store, specs).unwrap_or_default(),
             volume_owner: volume_owner(service, current_spec),
             stored_status: stored_status.cloned(),
         };
@@ -237,9 +238,6 @@ impl LocalTasks {
 fn anonymous_volumes(
     spec: Option<&Arc<ServiceSpec>>,
     status: Option<&TaskStatus>,
-    task: &Task,
-    store: &Store,
-    specs: &SpecCache,
 ) -> AnonymousVolumes {
     if !spec.is_some_and(|spec| spec.keeps_anonymous_volumes()) {
         return AnonymousVolumes::Disposable;
@@ -248,18 +246,24 @@ fn anonymous_volumes(
     let paths = status.map(|status| status.anonymous_volumes.clone());
     AnonymousVolumes::Kept {
         known_paths: paths.unwrap_or_default(),
-        earlier: earlier_volumes(task, store, specs).unwrap_or_default(),
     }
 }
 
-/// Returns the data of the last task that has run before `task`. The task of a hook or a command
-/// follows those of its owner.
+/// Returns the data of the last task that has run, up to `task` itself. The task of a hook or a
+/// command follows those of its owner.
 fn earlier_volumes(task: &Task, store: &Store, specs: &SpecCache) -> Option<EarlierVolumes> {
     let service = store.service(task.service)?;
+
+    // Without this, the assignments of a large service would visit all of its tasks each.
+    let own = specs.get(task.revision)?;
+    if !own.keeps_anonymous_volumes() && own.written_data().is_empty() {
+        return None;
+    }
+
     let others = store.tasks_of(service.owner.unwrap_or(service.id));
 
     let (last, status) = others
-        .filter(|other| other.id != task.id && other.created <= task.created)
+        .filter(|other| other.created <= task.created)
         .filter_map(|other| Some((other, store.status_of(other)?)))
         .filter(|(_, status)| status.has_run())
         .max_by_key(|(other, _)| other.created)?;

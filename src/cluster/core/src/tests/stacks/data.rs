@@ -148,6 +148,20 @@ fn new_volume_of_an_image_inside_data_fails_the_update() {
 }
 
 #[test]
+fn replicas_that_would_lose_a_volume_inside_their_mount_do_not_start() {
+    let mut fixture = Fixture::new();
+    fixture.declare_volumes("web:1", &["/up/state"]);
+    let mut web = with_mounts(service("web", "web:1"), &[volume("shop_up", "/up")]);
+    web["Spec"]["Mode"] = json!({"Replicated": {"Replicas": 2}});
+    web["Spec"]["Labels"]["peer.volume.shared"] = json!("true");
+
+    let number = fixture.submit(&manifest(&[web])).unwrap();
+
+    fixture.expect(number, ReleaseState::Failed);
+    assert_eq!(fixture.engines.nodes[0].running_count(), 0);
+}
+
+#[test]
 fn volume_that_the_next_image_lacks_stays_mounted() {
     let mut fixture = Fixture::new();
     fixture.declare_volumes("db:1", &["/data"]);

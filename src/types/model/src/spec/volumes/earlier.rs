@@ -5,6 +5,7 @@
 //!
 //! - A volume that the new image no longer declares stays mounted.
 //! - A new volume inside earlier data would hide a part of that data, so its task is rejected.
+//! - So is a task that would lose a new volume inside a mount with its container.
 
 use super::Usage;
 use crate::spec::ServiceSpec;
@@ -34,9 +35,7 @@ impl EarlierVolumes {
         let mut inherited = paths.to_vec();
         inherited.retain(|path| in_use.is_bound(&name_of(path)));
 
-        let written = spec.written_data().into_iter();
-        let stored = written.filter(|data| data.usage == Usage::Stores);
-        let mut data_paths = BTreeSet::from_iter(stored.map(|data| data.target));
+        let mut data_paths = stored_paths(spec);
         data_paths.extend(inherited.iter().cloned());
 
         let mut harmless = in_use;
@@ -48,9 +47,38 @@ impl EarlierVolumes {
         }
     }
 
-    /// Returns why a task of `spec` must not start with anonymous volumes at `paths`, if there is a
-    /// reason.
-    pub fn conflict(&self, spec: &ServiceSpec, paths: &[String]) -> Option<String> {
+    /// Returns why a task of `spec` must not start with anonymous volumes at `paths` that pass to the
+    /// next task, if there is a reason.
+    pub fn hidden_data(&self, spec: &ServiceSpec, paths: &[String]) -> Option<String> {
+        let (path, outer) = self.new_volume_inside(&self.data_paths, spec, paths)?;
+
+        Some(format!(
+            "the image's new VOLUME {path} would hide a part of the data in {outer}: keep the \
+             earlier image, or stop the service and copy those files with `peer volume import \
+             --replace {} FILE`",
+            anonymous_volume(&spec.name, path)
+        ))
+    }
+
+    /// Like [`Self::hidden_data`], for volumes that are deleted with the task's container.
+    pub fn lost_writes(&self, spec: &ServiceSpec, paths: &[String]) -> Option<String> {
+        let data_paths = stored_paths(spec);
+        let (path, outer) = self.new_volume_inside(&data_paths, spec, paths)?;
+
+        Some(format!(
+            "the image has the VOLUME {path}, so the mount at {outer} would not keep those files: \
+             mount a named volume at {path} too"
+        ))
+    }
+
+    /// Returns one of `paths` that only the new image declares, with the one of `data_paths` that
+    /// contains it.
+    fn new_volume_inside<'a>(
+        &self,
+        data_paths: &'a BTreeSet<String>,
+        spec: &ServiceSpec,
+        paths: &'a [String],
+    ) -> Option<(&'a String, &'a String)> {
         for path in paths {
             // The leader has checked the mounts of the spec.
             let mut mounts = spec.task.container.mounts.iter();
@@ -59,16 +87,18 @@ impl EarlierVolumes {
                 continue;
             }
 
-            let contains_path =
-                |outer: &&String| *outer != path && Path::new(path).starts_with(outer);
-            if let Some(outer) = self.data_paths.iter().rfind(contains_path) {
-                return Some(format!(
-                    "the image's new VOLUME {path} would hide a part of the data in {outer}: keep \
-                     the earlier image, or stop the service and copy those files with `peer volume \
-                     import --replace {name} FILE`"
-                ));
+            let contains = |outer: &&String| *outer != path && Path::new(path).starts_with(outer);
+            if let Some(outer) = data_paths.iter().rfind(contains) {
+                return Some((path, outer));
             }
         }
         None
     }
+}
+
+/// Returns the targets of the mounts in which `spec` stores data.
+fn stored_paths(spec: &ServiceSpec) -> BTreeSet<String> {
+    let written = spec.written_data().into_iter();
+    let stored = written.filter(|data| data.usage == Usage::Stores);
+    stored.map(|data| data.target).collect()
 }
