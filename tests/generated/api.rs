@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// Every string, number and boolean of a JSON value, by its path, as in `/Mode/Replicated/Replicas`.
+/// The strings, numbers and booleans of a JSON value, by their paths, such as `/Labels/key`.
 pub type Fields = BTreeMap<String, String>;
 
 /// What the commands have made of one stack. It does not change by itself.
@@ -126,10 +126,17 @@ impl Api {
 
     /// Returns the names of the bound volumes that a service uses.
     pub fn bound_volumes(&self, service: &str) -> Vec<String> {
+        self.find_bound_volumes(|volume| items(&volume["Services"]).iter().any(|it| it == service))
+    }
+
+    pub fn all_bound_volumes(&self) -> Vec<String> {
+        self.find_bound_volumes(|_| true)
+    }
+
+    fn find_bound_volumes(&self, is_selected: impl Fn(&Value) -> bool) -> Vec<String> {
         items(&self.get("/peer/volumes")["Volumes"])
             .iter()
-            .filter(|volume| volume["State"] == "bound")
-            .filter(|volume| items(&volume["Services"]).iter().any(|it| it == service))
+            .filter(|volume| volume["State"] == "bound" && is_selected(volume))
             .map(|volume| text(&volume["Name"]))
             .collect()
     }

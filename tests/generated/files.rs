@@ -8,7 +8,7 @@ use super::project::{
 };
 use super::{Backend, IMAGE_VOLUME, MARKER_PREFIX};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The variable whose values only the cluster holds.
 pub const TOKEN: &str = "TOKEN";
@@ -84,6 +84,20 @@ pub fn render<B: Backend>(project: &Project) -> Files {
     files
 }
 
+/// Returns the names of the volumes that must exist before an environment is deployed.
+pub fn external_volumes(project: &Project, environment: &Environment) -> BTreeSet<String> {
+    let writer = ComposeWriter {
+        project,
+        environment,
+    };
+
+    let mounts = project.services.iter().flat_map(|service| &service.mounts);
+    mounts
+        .filter(|mount| mount.source.kind == SourceKind::ExternalVolume)
+        .map(|mount| writer.volume_name(mount))
+        .collect()
+}
+
 /// Adds the files that builds and mounts of folders use.
 fn add_sources<B: Backend>(project: &Project, files: &mut Files) {
     let dockerfile = format!("FROM {}\nCOPY . /app\n", B::image(Image::First));
@@ -125,6 +139,10 @@ impl ComposeWriter<'_> {
             add_process::<B>(service, keys);
             add_variables::<B>(service, keys);
             add_policies(service, keys);
+
+            if B::HAS_REAL_ENGINES && service.has(ServiceOption::Dump) {
+                add_dump(service, &self.data_paths(service), keys);
+            }
         }
 
         let mut services = self.project.services.iter();
@@ -154,7 +172,7 @@ impl ComposeWriter<'_> {
         let stack = &self.environment.stack;
         let mut keys = json!({ "environment": { "DATA": self.data_paths(service) } });
 
-        // No command is executed, because the entry point ignores its arguments.
+        // The images ignore their arguments.
         let mut command = vec![format!("{stack}-{}", service.revision)];
         if service.has(ServiceOption::TokenInCommand) {
             command.push(token());
@@ -188,9 +206,13 @@ impl ComposeWriter<'_> {
         }
     }
 
+    fn volume_name(&self, mount: &Mount) -> String {
+        format!("{}-{}", self.prefix(), self.source(mount))
+    }
+
     /// Returns the entry of the top-level key `volumes`, if the mount needs one.
     fn volume(&self, mount: &Mount) -> Option<Value> {
-        let name = format!("{}-{}", self.prefix(), self.source(mount));
+        let name = self.volume_name(mount);
         match mount.source.kind {
             SourceKind::Volume => Some(json!({})),
             SourceKind::NamedVolume => Some(json!({ "name": name })),
@@ -322,6 +344,21 @@ fn add_policies(service: &Service, keys: &mut Value) {
     }
     if service.has(ServiceOption::SharedVolumes) {
         deploy["labels"]["peer.volume.shared"] = json!("true");
+    }
+}
+
+/// Adds the labels for a dump of the last of the `data_paths`.
+fn add_dump(service: &Service, data_paths: &str, keys: &mut Value) {
+    let Some(DataPath { target, .. }) = DataPath::parse_all(data_paths).pop() else {
+        return;
+    };
+
+    let labels = &mut keys["deploy"]["labels"];
+    labels["peer.backup.repo"] = json!("offsite");
+    labels["peer.backup.dump-command"] = json!(format!("tar -C {target} -c ."));
+    labels["peer.backup.restore-command"] = json!(format!("tar -C {target} -x && cat >/dev/null"));
+    if service.has(ServiceOption::DumpVolume) {
+        labels["peer.backup.dump-volume"] = json!(target);
     }
 }
 

@@ -14,7 +14,7 @@ const TARGETS: [&str; 3] = ["/data", "/files", "/uploads"];
 const PRIVATE_FILES: [&str; 5] = [".env", ".env.staging", ".env.preview", "key.txt", "notes"];
 
 /// The options, each with the chance in 1000 that a new service has it.
-const OPTIONS: [(ServiceOption, u32); 15] = [
+const OPTIONS: [(ServiceOption, u32); 17] = [
     (ServiceOption::Stateless, 80),
     (ServiceOption::SharedVolumes, 350),
     (ServiceOption::StartFirst, 80),
@@ -22,6 +22,8 @@ const OPTIONS: [(ServiceOption, u32); 15] = [
     (ServiceOption::Route, 500),
     (ServiceOption::RouteGuard, 300),
     (ServiceOption::Hook, 150),
+    (ServiceOption::Dump, 200),
+    (ServiceOption::DumpVolume, 700),
     (ServiceOption::Secret, 250),
     (ServiceOption::EnvFile, 200),
     (ServiceOption::PasswordInEnvironment, 400),
@@ -243,7 +245,7 @@ impl Generator {
         }
 
         let folder_weight = 2 * u64::from(self.has_real_engines);
-        let project_weight = 6 * u64::from(service.image == Image::Built);
+        let project_weight = 12 * u64::from(service.image == Image::Built);
         let kind = self.choose(&[
             (SourceKind::Volume, 6),
             (SourceKind::NamedVolume, 2),

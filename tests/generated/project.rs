@@ -108,6 +108,10 @@ pub enum ServiceOption {
     /// The route, if there is one, admits only some clients.
     RouteGuard,
     Hook,
+    /// A command dumps the last data path for backups.
+    Dump,
+    /// A label names that path, if there is a dump.
+    DumpVolume,
     Secret,
     EnvFile,
     PasswordInEnvironment,

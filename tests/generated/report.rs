@@ -5,10 +5,15 @@ use super::steps::Step;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+/// A run is judged as a whole once it has this many sequences.
+const MIN_SEQUENCES: usize = 10;
 /// A kind of step is judged once a run has taken this many.
 const MIN_STEPS: usize = 12;
 /// At least one of this many steps of each kind must have its usual outcome.
 const USUAL_OUTCOME_PERIOD: usize = 4;
+
+/// The start of a step in a transcript.
+const HEADING: &str = "\n=== ";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Outcome {
@@ -55,7 +60,13 @@ impl Record {
 
     pub fn begin_step(&mut self, name: &str) {
         self.current_step = name.to_owned();
-        self.log(&format!("\n=== {name}"));
+        self.log(&format!("{HEADING}{name}"));
+    }
+
+    /// Removes the heading of a step that has done nothing.
+    pub fn omit_step(&mut self) {
+        let heading = self.transcript.rfind(HEADING).unwrap_or_default();
+        self.transcript.truncate(heading);
     }
 
     pub fn add_violation(&mut self, Violation { summary, detail }: Violation) {
@@ -198,10 +209,14 @@ impl Report {
         }
 
         assert!(self.sequences > 0, "the range of seeds is empty");
-        assert!(
-            self.found_markers > 0 || self.sequences < MIN_STEPS,
-            "no task has kept a marker"
-        );
+        if self.sequences < MIN_SEQUENCES {
+            return;
+        }
+
+        let all = Vec::from_iter(self.outcomes.values().flatten().copied());
+        let accepted = count(&all, Outcome::Accepted);
+        assert!(accepted * 2 >= all.len(), "most steps were not accepted");
+        assert!(self.found_markers > 0, "no task has kept a marker");
     }
 }
 

@@ -17,6 +17,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
 
 /// The state of a running sequence.
 pub struct Sequence<'a, B> {
@@ -73,7 +74,9 @@ impl<'a, B: Backend> Sequence<'a, B> {
     pub fn run(mut self) -> Record {
         self.read_states();
 
-        for _ in 0..self.generator.rng.between(6, 10) {
+        // A step that has nothing to apply to does not count.
+        let steps = 5 + self.generator.rng.index(4);
+        while self.record.outcomes.len() < steps {
             let step = Step::choose(&mut self);
             self.take_step(step);
         }
@@ -83,6 +86,12 @@ impl<'a, B: Backend> Sequence<'a, B> {
         self.report(self.secrets.check_cluster(&self.states, self.backend));
         self.take_step(Step::Reinstall);
 
+        self.clean_up();
+        self.record.found_markers = self.markers.found;
+        self.record
+    }
+
+    fn clean_up(&mut self) {
         self.record.begin_step("the end");
         for (stack, state) in self.states.clone() {
             if state != StackState::default() {
@@ -90,14 +99,17 @@ impl<'a, B: Backend> Sequence<'a, B> {
             }
         }
 
-        self.record.found_markers = self.markers.found;
-        self.record
+        // The drains of later sequences would move the data that outlives a stack.
+        for volume in self.api.all_bound_volumes() {
+            self.peer(&["volume", "release", "--force", &volume]);
+        }
     }
 
     fn take_step(&mut self, step: Step) {
         self.record.begin_step(&format!("{step:?}"));
         let before = self.states.clone();
         let Some(effect) = steps::take(step, self) else {
+            self.record.omit_step();
             return;
         };
         self.record.outcomes.push((step, effect.outcome));
@@ -242,6 +254,18 @@ impl<'a, B: Backend> Sequence<'a, B> {
                 assert!(git.output().unwrap().status.success(), "{git:?} failed");
             }
         }
+    }
+
+    /// Creates an empty volume on any node, unless this sequence has done so before.
+    pub fn create_volume(&mut self, name: &str) {
+        let archive = self.dir.path().join(format!("empty-{name}.tar"));
+        if archive.exists() {
+            return;
+        }
+        std::fs::write(&archive, EMPTY_ARCHIVE).unwrap();
+
+        let node = format!("--node=node{}", 1 + self.generator.rng.index(B::NODES));
+        self.peer(&["volume", "import", &node, name, archive.to_str().unwrap()]);
     }
 
     /// Runs `peer` in the project's folder.

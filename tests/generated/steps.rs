@@ -41,14 +41,14 @@ const WEIGHTS: [(Step, u64); 12] = [
     (Step::FailingDeploy, 6),
     (Step::NewEnvironment, 11),
     (Step::RemoveEnvironment, 4),
-    (Step::Rollback, 11),
-    (Step::RollbackTo, 6),
+    (Step::Rollback, 20),
+    (Step::RollbackTo, 8),
     (Step::SetVariable, 12),
     (Step::UnsetVariable, 4),
-    (Step::MisspellVariable, 1),
+    (Step::MisspellVariable, 2),
     (Step::Drain, 5),
     (Step::MoveVolume, 5),
-    (Step::Restore, 5),
+    (Step::Restore, 7),
 ];
 
 impl Step {
@@ -131,6 +131,7 @@ fn choose_environment(step: Step, sequence: &mut Sequence<impl Backend>) -> Opti
         let stack = &environment.stack;
         let is_production = *stack == sequence.project.name;
         let exists = !sequence.states[stack].services.is_empty();
+        let last_release = sequence.states[stack].last_release;
         let history = sequence.histories.get(stack);
 
         let applies = match step {
@@ -140,6 +141,7 @@ fn choose_environment(step: Step, sequence: &mut Sequence<impl Backend>) -> Opti
             // A stack that has data cannot become a preview.
             Step::Reinstall if environment.kind == EnvironmentKind::Preview => false,
             Step::Reinstall => history.is_some_and(|history| history.files.is_some()),
+            Step::Rollback | Step::RollbackTo => exists && last_release > Some(1),
             _ => exists,
         };
         if applies {

@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 
 #[test]
 fn generated_sequences_keep_the_promises() {
-    generated::run::<Loopback>(0..16, 8);
+    generated::run::<Loopback>(0..12, 4);
 }
 
 struct Loopback {

@@ -6,18 +6,18 @@ use crate::generated::api::StackState;
 use crate::generated::project::Project;
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::time::SystemTime;
 
 /// The start of every secret value.
 pub const SECRET_PREFIX: &str = "hush";
 
 /// The routes that a client with the role `read` tries, for the cluster and for each object.
-const CLUSTER_ROUTES: [&str; 13] = [
+const CLUSTER_ROUTES: [&str; 12] = [
     "/services?status=true",
     "/tasks",
     "/secrets",
     "/configs",
     "/networks",
-    "/events?since=1&until=2",
     "/peer/status",
     "/peer/audit",
     "/peer/alerts",
@@ -94,6 +94,11 @@ impl Secrets {
     ) -> Vec<Violation> {
         let mut violations = Vec::new();
 
+        // A client that gets no response would find nothing.
+        let listed = backend.get_as_reader("/services");
+        let mut services = states.values().flat_map(|state| state.services.keys());
+        assert!(services.all(|name| listed.contains(name)), "{listed}");
+
         for route in reader_routes(states) {
             let body = backend.get_as_reader(&route);
             violations.extend(self.search(&body, "a response to the role read", &route));
@@ -124,6 +129,8 @@ impl Secrets {
 
 fn reader_routes(states: &BTreeMap<String, StackState>) -> Vec<String> {
     let mut routes = Vec::from(CLUSTER_ROUTES.map(str::to_owned));
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    routes.push(format!("/events?since=1&until={now}"));
 
     for (stack, state) in states {
         let stack = format!("/peer/stacks/{stack}");

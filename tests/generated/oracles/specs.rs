@@ -42,7 +42,11 @@ fn is_bookkeeping(path: &str) -> bool {
         || path.ends_with("/SecretName")
         || (path.starts_with("/TaskTemplate/Networks/") && path.ends_with("/Target"));
 
-    is_reference || path.starts_with("/Labels/com.peer.") || path == "/TaskTemplate/ForceUpdate"
+    // The image of a folder contains the time at which it was first sent.
+    let is_folder_version = path.ends_with("/Options/image") || path.ends_with("/Options/modified");
+    let is_internal = path.starts_with("/Labels/com.peer.") || path == "/TaskTemplate/ForceUpdate";
+
+    is_reference || is_folder_version || is_internal
 }
 
 /// Returns the differences. A service that only one side has differs in `/Name`.

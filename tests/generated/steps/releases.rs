@@ -3,7 +3,7 @@
 use super::{History, timeout_flag};
 use crate::generated::Backend;
 use crate::generated::api::{Fields, StackState};
-use crate::generated::files::{DEFAULT_VALUE, TOKEN};
+use crate::generated::files::{self, DEFAULT_VALUE, TOKEN};
 use crate::generated::oracles::{Violation, specs};
 use crate::generated::project::{Environment, EnvironmentKind, Image, Mode, Project};
 use crate::generated::report::Outcome;
@@ -73,9 +73,16 @@ pub fn deploy(
     }
     if environment.kind == EnvironmentKind::Preview {
         arguments.extend([stack, "--ttl=1h"]);
+    } else if sequence.states[stack].services.is_empty() {
+        // Beside other environments, production is created only by its name.
+        arguments.push(stack);
     }
 
     sequence.write_files(&project);
+    for volume in files::external_volumes(&project, environment) {
+        sequence.create_volume(&volume);
+    }
+
     let release = submit(sequence, stack, &arguments);
     if release.outcome != Outcome::Accepted {
         return release.outcome;

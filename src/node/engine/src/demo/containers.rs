@@ -461,7 +461,7 @@ impl Container {
             named_resources: named_resources.cloned().unwrap_or_default(),
             bound_ports: Vec::new(),
             written_volumes: plan.written_volumes(),
-            anonymous_volumes: plan.anonymous_volumes(),
+            anonymous_volumes: super::files::anonymous_volumes(plan),
             failed_check: String::new(),
         };
 

@@ -6,8 +6,8 @@
 use super::{DemoEngine, Image};
 use parking_lot::Mutex;
 use peer_model::engine::ContainerPlan;
-use peer_model::spec::{Mount, MountKind};
-use std::collections::{BTreeMap, BTreeSet};
+use peer_model::spec::Mount;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -23,24 +23,27 @@ pub fn image_volumes(image: &str) -> BTreeSet<String> {
     }
 }
 
-/// Adds a mount for the volume that the image of `plan` declares, as the Docker Engine does.
-pub(super) fn add_image_volumes(plan: &mut ContainerPlan) {
-    if Image::find(&plan.spec.container.image) != Ok(Image::Volume) {
-        return;
+/// Gives the volume that the image of `plan` declares its lasting name, if the service keeps it.
+pub(super) fn name_image_volumes(plan: &mut ContainerPlan) {
+    if has_image_volume(plan) {
+        plan.name_anonymous_volumes(&[IMAGE_VOLUME.to_owned()]);
     }
-    plan.name_anonymous_volumes(&[IMAGE_VOLUME.to_owned()]);
+}
 
-    // The volume of a service that does not keep it has no name.
-    let mounts = &mut Arc::make_mut(&mut plan.spec).container.mounts;
-    if mounts.iter().all(|mount| mount.target != IMAGE_VOLUME) {
-        mounts.push(Mount {
-            kind: MountKind::Volume,
-            source: None,
-            target: IMAGE_VOLUME.to_owned(),
-            read_only: false,
-            options: BTreeMap::new(),
-        });
+/// Returns the paths of a container's anonymous volumes, including an image's that has no name.
+pub(super) fn anonymous_volumes(plan: &ContainerPlan) -> Vec<String> {
+    let mut paths = plan.anonymous_volumes();
+
+    let mut mounts = plan.spec.container.mounts.iter();
+    if has_image_volume(plan) && !mounts.any(|mount| mount.is_at(IMAGE_VOLUME)) {
+        paths.push(IMAGE_VOLUME.to_owned());
+        paths.sort();
     }
+    paths
+}
+
+fn has_image_volume(plan: &ContainerPlan) -> bool {
+    Image::find(&plan.spec.container.image) == Ok(Image::Volume)
 }
 
 /// The files of one container. All paths are absolute.
@@ -106,12 +109,21 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Returns the innermost mount that contains `path`.
+    /// Returns the mount that stores `path`, or `None` if the container itself does.
     fn mount_of(&self, path: &str) -> Option<&Mount> {
+        let path = Path::new(path);
         let mounts = self.plan.spec.container.mounts.iter();
-        mounts
-            .filter(|mount| Path::new(path).starts_with(&mount.target))
-            .max_by_key(|mount| mount.target.len())
+        let innermost = mounts
+            .filter(|mount| path.starts_with(&mount.target))
+            .max_by_key(|mount| mount.target.len())?;
+
+        // The image's volume hides a part of an outer mount. Without a name, it has no mount of
+        // its own, and is deleted with the container.
+        let is_outer = !Path::new(&innermost.target).starts_with(IMAGE_VOLUME);
+        if has_image_volume(&self.plan) && path.starts_with(IMAGE_VOLUME) && is_outer {
+            return None;
+        }
+        Some(innermost)
     }
 
     fn read_volume(&self, volume: &str) -> io::Result<BTreeSet<String>> {

@@ -247,7 +247,7 @@ impl Engine for DemoEngine {
             }
             EngineOp::Create(mut plan) => {
                 sleep(CREATE_LATENCY).await;
-                files::add_image_volumes(&mut plan);
+                files::name_image_volumes(&mut plan);
                 self.prepare_volumes(&plan)?;
                 self.store.create(owner, &plan, &self.host)
             }
@@ -318,8 +318,8 @@ enum Image {
     Job,
 }
 
-const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick, :flaky, :slow, :volume and \
-     demo/job:1)";
+const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick, :flaky, \
+     :slow, :volume and demo/job:1)";
 
 /// The reason why an image does not exist, with the same text as the Docker Engine's error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
