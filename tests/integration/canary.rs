@@ -451,6 +451,11 @@ async fn service_that_cannot_run_twice_is_refused() {
         "this service writes to a volume",
     )
     .await;
+
+    // A mount can be dropped while another service keeps the data.
+    let other = "service create -d --name other --label peer.volume.shared=true \
+                 --mount source=data,target=/data demo/greeter:1";
+    cli.run(0, other).await;
     refused(
         "service update --canary 10 --mount-rm /data db",
         "the running revision writes to a volume",

@@ -443,8 +443,11 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             .contains("- service st_worker")
     );
 
-    cli.run(0, "stack deploy -q --resolve-image never -c compose.yml st")
-        .await;
+    cli.run(
+        0,
+        "stack deploy -q --prune=false --resolve-image never -c compose.yml st",
+    )
+    .await;
     assert_eq!(cli.demo.wait_for_running("st_worker", 2).await.len(), 2);
 
     cli.write_file(

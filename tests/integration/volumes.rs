@@ -659,10 +659,10 @@ async fn copy_is_refused_while_job_without_restarts_is_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
     let cli = CliHarness::start(PEER, 2).await;
-    let deploy = async |device: &str| {
+    let deploy = async |options: &str| {
         let service = "db: {image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {placement: \
                        {constraints: [node.hostname==node2]}, update_config: {monitor: 100ms}}}";
-        let volume = format!("data: {{driver_opts: {{type: none, o: bind, device: {device}}}}}");
+        let volume = format!("data: {{driver_opts: {{type: none, {options}}}}}");
         cli.write_file(
             "stack.yml",
             &format!("services: {{{service}}}\nvolumes: {{{volume}}}\n"),
@@ -671,9 +671,13 @@ async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
             .await
     };
 
-    deploy("/srv/old").await.expect_success();
-    let output = deploy("/srv/new").await;
-    let expected = "volume st_data already exists on node2 with other options (device)";
+    deploy("o: bind, device: /srv/old").await.expect_success();
+    deploy("o: bind, device: /srv/new")
+        .await
+        .expect_error("its new options lead to other files");
+
+    let output = deploy("o: rbind, device: /srv/old").await;
+    let expected = "volume st_data already exists on node2 with other options (o)";
     assert!(
         !output.success() && output.text().contains(expected),
         "{output:?}"
@@ -966,7 +970,7 @@ async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
     for name in ["app", "worker"] {
         let create = format!(
             "service create -d --name {name} --constraint node.hostname==node1 \
-             --mount src=data,dst=/{name} demo/greeter:1"
+             --label peer.volume.shared=true --mount src=data,dst=/{name} demo/greeter:1"
         );
         cli.run(0, &create).await;
         cli.demo.wait_for_running(name, 1).await;

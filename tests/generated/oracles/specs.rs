@@ -44,7 +44,7 @@ fn is_bookkeeping(path: &str) -> bool {
 
     // The image of a folder contains the time at which it was first sent.
     let is_folder_version = path.ends_with("/Options/image") || path.ends_with("/Options/modified");
-    let is_internal = path.starts_with("/Labels/com.peer.") || path == "/TaskTemplate/ForceUpdate";
+    let is_internal = path.contains("/Labels/com.peer.") || path == "/TaskTemplate/ForceUpdate";
 
     is_reference || is_folder_version || is_internal
 }

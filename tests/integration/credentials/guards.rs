@@ -210,7 +210,7 @@ async fn name_that_only_looks_like_the_stacks_own_is_refused() {
 
     let mut deploy = company.cli.command(0, "deploy shop_y");
     let refused = deploy.env("STACK", "y").run().await;
-    refused.expect_error("shop_y_data belongs to the stack shop");
+    refused.expect_error("shop_y_data has the data of stack shop");
     company.cli.demo.shutdown().await;
 }
 

@@ -169,6 +169,9 @@ impl<'a> SpecChange<'a> {
         let service = &self.new.name;
 
         let problem = match &hidden.replacement {
+            Some(other) if other.name == data.name => {
+                format!("the data at {path} is in {data}, and its new options lead to other files")
+            }
             Some(other) => format!("the data at {path} is in {data}, and {other} would hide it"),
             None => format!("the data at {path} is in {data}, and the new tasks would not have it"),
         };
@@ -182,6 +185,7 @@ impl<'a> SpecChange<'a> {
         };
         let steps = match &hidden.replacement {
             _ if data.is_remote => "repeat this change".to_owned(),
+            Some(other) if other.name == data.name => release_advice(&data.name),
             Some(other) if data.target != *path => format!(
                 "fill the new volume with `peer volume import --node {} {} FILE`",
                 hostname_of(&data.name, self.store),
