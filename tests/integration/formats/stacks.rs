@@ -202,3 +202,20 @@ fn assert_contains(actual: &serde_json::Value, expected: &serde_json::Value, pat
         _ => assert_eq!(actual, expected, "{path}"),
     }
 }
+
+#[test]
+fn release_keeps_its_interrupted_services_with_and_without_a_grant() {
+    for grant in [None, Some(super::credentials::grant())] {
+        let release = Release {
+            interrupted: ["shop_db".to_owned()].into(),
+            grant,
+            ..release()
+        };
+        let key = release.key();
+        let value = Value::Release(Box::new(release));
+
+        let raw = value.to_raw();
+        assert_eq!(raw.version, 7);
+        assert_eq!(Value::from_raw(&key, raw), (value, None));
+    }
+}
