@@ -6,7 +6,7 @@ use peer_model::record::{Key, Record, Value};
 use peer_model::trust::access::{ClientRole, Credential};
 use peer_model::trust::grant::{Grant, Pattern};
 
-pub fn grant() -> Grant {
+fn grant() -> Grant {
     Grant {
         role: ClientRole::Deploy,
         stacks: vec![Pattern::for_stacks("pr-*").unwrap()],

@@ -706,6 +706,9 @@ fn every_record_kind_matches_golden_bytes() {
         for (name, record) in super::standby::extended_records(&samples) {
             golden.value(name, &record);
         }
+        for (name, record) in super::stacks::extended_records(&samples) {
+            golden.value(name, &record);
+        }
         for (name, record) in super::credentials::extended_records(&samples) {
             golden.value(name, &record);
         }

@@ -203,19 +203,25 @@ fn assert_contains(actual: &serde_json::Value, expected: &serde_json::Value, pat
     }
 }
 
-#[test]
-fn release_keeps_its_interrupted_services_with_and_without_a_grant() {
-    for grant in [None, Some(super::credentials::grant())] {
-        let release = Release {
-            interrupted: ["shop_db".to_owned()].into(),
-            grant,
-            ..release()
-        };
-        let key = release.key();
-        let value = Value::Release(Box::new(release));
+/// Returns the release and the leftover among `samples`, with the fields that version 7 appends.
+pub fn extended_records(samples: &[(Key, Value)]) -> Vec<(&'static str, Record)> {
+    let mut records = Vec::new();
 
-        let raw = value.to_raw();
-        assert_eq!(raw.version, 7);
-        assert_eq!(Value::from_raw(&key, raw), (value, None));
+    for (key, mut value) in samples.iter().cloned() {
+        let name = match &mut value {
+            Value::Release(release) => {
+                release.interrupted.insert("shop_db".into());
+                "Release-with-interrupted-service"
+            }
+            Value::Leftover(leftover) => {
+                leftover.project.remotes.insert("example.com/shop".into());
+                leftover.project.first_commits.insert("4f1c".into());
+                leftover.project.folder = "app/".into();
+                "Leftover-with-project"
+            }
+            _ => continue,
+        };
+        records.push((name, super::records::record(key, Some(value))));
     }
+    records
 }

@@ -1,4 +1,4 @@
-//! What a release does about the restarts of a service that exists.
+//! The restart policy and the stopped replicas of an existing service in a release.
 
 use super::services::{api_spec, canonical_json, open_revision};
 use crate::cluster::ClusterState;

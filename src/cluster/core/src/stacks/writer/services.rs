@@ -263,7 +263,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns true if a deploy must replace the tasks of `old`, because one has stopped for good.
+    /// Returns true if a deploy must replace the tasks of `old`, because one is not restarted.
     fn must_start_again(&mut self, old: &Service) -> bool {
         self.release.cause == Cause::Deploy && has_stopped_replica(old, self.cluster())
     }
