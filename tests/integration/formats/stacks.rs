@@ -5,7 +5,7 @@ use peer_api_types::{DependencyCondition, FileKind, Manifest};
 use peer_core::io::{Request, StackError};
 use peer_model::audit::Actor;
 use peer_model::https::SecretText;
-use peer_model::record::{Key, RevisionId, Value};
+use peer_model::record::{Key, Record, RevisionId, Value};
 use peer_model::secrets::ObjectKind;
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::stacks::{

@@ -395,7 +395,7 @@ impl Replacer<'_> {
             read_only: Some(true),
             ..Mount::default()
         };
-        self.replace(mount, Some(protection).filter(|_| !may_lose_writes));
+        self.replace(mount, (!may_lose_writes).then_some(protection));
         self.result.sources.push(Sources {
             service: mount.service,
             image: self.image_of(mount).to_owned(),
