@@ -70,12 +70,15 @@ impl Engine {
 
         match operation {
             EngineOp::Create(mut plan) => {
-                if let Some(paths) = self.image_volumes.get(&plan.spec.container.image) {
-                    plan.name_anonymous_volumes(paths);
-                }
+                let declared = self.image_volumes.get(&plan.spec.container.image);
+                let declared = declared.cloned().unwrap_or_default();
+                plan.name_anonymous_volumes(&declared);
 
                 let mut container = created_container(&plan.name, plan.task, plan.attempt);
                 container.anonymous_volumes = plan.anonymous_volumes();
+                if !plan.keeps_anonymous_volumes {
+                    container.anonymous_volumes.extend(declared);
+                }
                 self.containers.insert(plan.name, container);
             }
             EngineOp::Start { name } => {
