@@ -104,13 +104,18 @@ fn service_of_volumes(assignment: &Assignment) -> ServiceId {
 impl TaskMachine {
     /// Returns whether a created container must be listed before it counts as prepared. Only a
     /// listing, the engine's report of its containers, shows the volumes of its image. They must be
-    /// bound (recorded as being on this node) before the start.
+    /// bound (recorded as being on this node) before the start, and must not cover other data.
     pub(super) fn must_list_volumes(&self, ctx: &TaskContext<'_>) -> bool {
-        let assignment = self.assignment.as_ref();
-        let keeps_volumes = assignment
-            .is_some_and(|assignment| assignment.anonymous_volumes != AnonymousVolumes::Disposable);
+        let Some(assignment) = &self.assignment else {
+            return false;
+        };
+        if self.current_container(ctx.containers).is_some() {
+            return false;
+        }
 
-        keeps_volumes && self.current_container(ctx.containers).is_none()
+        let keeps_volumes = assignment.anonymous_volumes != AnonymousVolumes::Disposable;
+        let mut specs = assignment.spec.iter();
+        keeps_volumes || specs.any(|spec| !spec.written_data().is_empty())
     }
 
     /// Returns whether the status lists an anonymous volume that the assignment does not cover yet.

@@ -13,17 +13,16 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::local::task_keys::waiting_reason;
 use crate::routing::target_moves;
+use crate::volumes::earlier::earlier_volumes;
 use crate::volumes::standby::conversion::ConversionGate;
 use peer_executor::{AnonymousVolumes, Assignment};
 use peer_model::ids::ServiceId;
 use peer_model::record::Key;
 use peer_model::secrets::{ResolvedFile, ResolvedNetwork};
 use peer_model::services::Service;
-use peer_model::spec::{EarlierVolumes, PublishMode, ServiceSpec};
+use peer_model::spec::{PublishMode, ServiceSpec};
 use peer_model::tasks::{Task, TaskStatus};
 use peer_model::time::Now;
-use peer_model::volumes::Bindings;
-use peer_model::volumes::names::anonymous_volume;
 use peer_store::Store;
 use std::sync::Arc;
 
@@ -247,35 +246,6 @@ fn anonymous_volumes(
     AnonymousVolumes::Kept {
         known_paths: paths.unwrap_or_default(),
     }
-}
-
-/// Returns the data of the last task that has run, up to `task` itself. The task of a hook or a
-/// command follows those of its owner.
-fn earlier_volumes(task: &Task, store: &Store, specs: &SpecCache) -> Option<EarlierVolumes> {
-    let service = store.service(task.service)?;
-
-    // Without this, the assignments of a large service would visit all of its tasks each.
-    let own = specs.get(task.revision)?;
-    if !own.keeps_anonymous_volumes() && own.written_data().is_empty() {
-        return None;
-    }
-
-    let others = store.tasks_of(service.owner.unwrap_or(service.id));
-
-    let (last, status) = others
-        .filter(|other| other.created <= task.created)
-        .filter_map(|other| Some((other, store.status_of(other)?)))
-        .filter(|(_, status)| status.has_run())
-        .max_by_key(|(other, _)| other.created)?;
-    let spec = specs.get(last.revision)?;
-
-    let mut bound = store.anonymous_volumes(&spec.name);
-    let paths = &status.anonymous_volumes;
-    let used = Vec::from_iter(paths.iter().map(|path| anonymous_volume(&spec.name, path)));
-    // The leader also binds the volume of a task that is then rejected.
-    bound.retain(|name| used.contains(name) || store.volume(name).is_some_and(|it| !it.is_unused));
-
-    Some(EarlierVolumes::new(spec, paths, bound))
 }
 
 /// For the task of a pre-start hook or a one-off command, returns its *owner*: the service that it

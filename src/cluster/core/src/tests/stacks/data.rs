@@ -176,6 +176,37 @@ fn volume_that_the_next_image_lacks_stays_mounted() {
 }
 
 #[test]
+fn volumes_of_images_are_compared_also_after_a_scale_down() {
+    let mounts = [volume("shop_db", "/db")];
+    let with_replicas = |image, replicas: u32| {
+        let mut stack = database(image, &mounts);
+        stack["Services"][0]["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+        stack
+    };
+
+    for (first, second, end) in [
+        ("inner", "plain", ReleaseState::Succeeded),
+        ("plain", "inner", ReleaseState::RolledBack),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.declare_volumes("inner", &["/db/data"]);
+        fixture.deploy(&with_replicas(first, 1));
+        fixture.deploy(&with_replicas(first, 0));
+        fixture.run(10);
+        assert_eq!(
+            fixture.cluster.store(0).tasks_of(fixture.id("db")).count(),
+            0
+        );
+
+        let number = fixture.submit(&with_replicas(second, 1)).unwrap();
+        fixture.expect(number, end.clone());
+        if end == ReleaseState::Succeeded {
+            assert_eq!(fixture.anonymous_paths(), ["/db/data"]);
+        }
+    }
+}
+
+#[test]
 fn renamed_service_with_a_renamed_volume_is_refused() {
     let mut fixture = Fixture::new();
     fixture.options.prunes = true;
