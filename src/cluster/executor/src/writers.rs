@@ -115,7 +115,7 @@ impl TaskMachine {
 
         let keeps_volumes = assignment.anonymous_volumes != AnonymousVolumes::Disposable;
         let mut specs = assignment.spec.iter();
-        keeps_volumes || specs.any(|spec| !spec.written_data().is_empty())
+        keeps_volumes || specs.any(|spec| !spec.lossless_paths().is_empty())
     }
 
     /// Returns whether the status lists an anonymous volume that the assignment does not cover yet.

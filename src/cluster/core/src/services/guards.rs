@@ -122,6 +122,13 @@ fn tighten(rules: &RouteRules, current: &RouteRules) -> RouteRules {
     }
     if current.forward_auth.is_some() {
         result.forward_auth.clone_from(&current.forward_auth);
+
+        // A client could send any header that the approval does not replace.
+        for header in &current.auth_headers {
+            if !result.auth_headers.contains(header) {
+                result.auth_headers.push(header.clone());
+            }
+        }
     }
     if admits_more(&rules.allow, &current.allow) {
         result.allow.clone_from(&current.allow);

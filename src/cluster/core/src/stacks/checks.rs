@@ -240,8 +240,10 @@ pub fn check_kept_services(
     transitions: &[Transition<'_>],
     obsolete: &[&ServiceSpec],
 ) -> Result<(), Refusal> {
-    for transition in transitions {
-        check_obsolete_writers(transition, obsolete)?;
+    if let Some((reason, _)) = obsolete_writer(transitions, obsolete) {
+        let hint = "deploy with --prune, which removes the old service first and keeps the \
+                    volume's data";
+        return Err(Refusal::of_stack(reason, hint));
     }
 
     let mut owners = BTreeMap::new();
@@ -268,24 +270,39 @@ pub fn check_kept_services(
     Ok(())
 }
 
-/// Fails if a service would start to write beside one that has left the files. Only the label of
-/// that one allows it, because files that lack a service cannot mean that it should run.
-fn check_obsolete_writers(
-    transition: &Transition<'_>,
-    obsolete: &[&ServiceSpec],
+/// Fails if a rollback would return a service to data that one of the `left` services keeps writing.
+pub fn check_left_writers(
+    transitions: &[Transition<'_>],
+    left: &[&ServiceSpec],
 ) -> Result<(), Refusal> {
+    let running = Vec::from_iter(left.iter().copied().filter(|it| !hidden::is_stopped(it)));
+    let Some((reason, writer)) = obsolete_writer(transitions, &running) else {
+        return Ok(());
+    };
+
+    let hint = format!("first run `peer service scale {}=0`", writer.name);
+    Err(Refusal::of_stack(reason, hint))
+}
+
+/// Describes a service that would start to write beside an `obsolete` one, and returns the latter.
+/// Only the label of that one allows it, because files that lack a service cannot mean that it
+/// should run.
+fn obsolete_writer<'a>(
+    transitions: &[Transition<'_>],
+    obsolete: &[&'a ServiceSpec],
+) -> Option<(String, &'a ServiceSpec)> {
     for old in obsolete.iter().filter(|old| !old.shares_volumes()) {
-        if let Some(data) = transition.joins_data_of(old) {
-            let reason = format!(
-                "service {} would write to {data} beside {}, which is no longer in the files",
-                transition.new.name, old.name
-            );
-            let hint = "deploy with --prune, which removes the old service first and keeps the \
-                        volume's data";
-            return Err(Refusal::of_stack(reason, hint));
+        for transition in transitions {
+            if let Some(data) = transition.joins_data_of(old) {
+                let reason = format!(
+                    "service {} would write to {data} beside {}, which is no longer in the files",
+                    transition.new.name, old.name
+                );
+                return Some((reason, old));
+            }
         }
     }
-    Ok(())
+    None
 }
 
 /// Describes the ports, addresses and routes that a spec has on all nodes, such as `port 80/tcp`.

@@ -28,7 +28,7 @@ use peer_api_types::{ChangeAction, ManifestService, PlanWarning, PlannedChange, 
 use peer_model::audit::Actor;
 use peer_model::images::ImageRef;
 use peer_model::spec::{STACK_LABEL, ServiceSpec, parse_without_files};
-use peer_model::stacks::{Cause, Phase, Release, SpecSource, Submission};
+use peer_model::stacks::{Cause, Phase, Release, SpecSource, StepState, Submission};
 use peer_model::time::Now;
 use peer_model::trust::grant::Grant;
 use peer_model::wire::codec;
@@ -191,13 +191,33 @@ fn order_undo(release: &mut Release, draft: &Draft, cluster: &ClusterState) -> R
         dependencies: BTreeSet::new(),
     }));
 
+    checks::check_handovers(&transitions)?;
+
     let added = release.to_prune.iter();
     let added = added.filter_map(|name| Deployed::find(name, cluster));
     let added = Vec::from_iter(added.map(|deployed| deployed.spec));
     let pruned = prunable_in_rollback(release, added, &transitions, cluster)?;
 
+    let mut left = created_by_undone(release, cluster);
+    left.retain(|spec| pruned.iter().all(|other| other.name != spec.name));
+    checks::check_left_writers(&transitions, &left)?;
+
     set_steps(release, &transitions, &pruned);
     Ok(())
+}
+
+/// Returns the deployed services that were new in the release which `undo` rolls back.
+fn created_by_undone<'a>(undo: &Release, cluster: &'a ClusterState) -> Vec<&'a ServiceSpec> {
+    let Cause::Undo(Some(number)) = undo.cause else {
+        return Vec::new();
+    };
+
+    let undone = cluster.store.release(&undo.stack, number);
+    let steps = undone.iter().flat_map(|release| &release.steps);
+    steps
+        .filter(|step| matches!(step.state, StepState::Created(_)))
+        .filter_map(|step| Some(Deployed::find(&step.name, cluster)?.spec))
+        .collect()
 }
 
 /// Returns those of the `obsolete` services that a rollback removes, and adds a note for each other.
@@ -208,16 +228,21 @@ fn prunable_in_rollback<'a>(
     cluster: &ClusterState,
 ) -> Result<Vec<&'a ServiceSpec>, Refusal> {
     let mut pruned = Vec::new();
+    let mut left = Vec::new();
     for spec in obsolete {
         let name = &spec.name;
-        match checks::reason_to_leave(name, transitions, cluster) {
-            Some(reason) => release.add_note(format!(
-                "the rollback leaves service {name} running, because {reason}"
-            )),
-            None => pruned.push(spec),
-        }
+        let Some(reason) = checks::reason_to_leave(name, transitions, cluster) else {
+            pruned.push(spec);
+            continue;
+        };
+
+        release.add_note(format!(
+            "the rollback leaves service {name} running, because {reason}"
+        ));
+        left.push(spec);
     }
 
+    checks::check_left_writers(transitions, &left)?;
     checks::check_no_downgrade(transitions, &pruned, cluster)?;
     Ok(pruned)
 }
@@ -243,11 +268,11 @@ fn order_manifest(
     let transitions = transitions(release, services, &specs, cluster)?;
     checks::check_distinct_routes(&transitions)?;
     checks::check_auth_services(&transitions, release, cluster)?;
+    checks::check_handovers(&transitions)?;
 
     let obsolete = obsolete_services(release, draft, cluster);
     if release.cause == Cause::Deploy {
         checks::check_renaming(&transitions, &obsolete, &cluster.store)?;
-        checks::check_handovers(&transitions)?;
         plan.notes = notes::about_data(release, services, &transitions, cluster);
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 pub fn earlier_volumes(task: &Task, store: &Store, specs: &SpecCache) -> Option<EarlierVolumes> {
     // Without this, the assignments of a large service would visit all of its tasks each.
     let own = specs.get(task.revision)?;
-    if !own.keeps_anonymous_volumes() && own.written_data().is_empty() {
+    if !own.keeps_anonymous_volumes() && own.lossless_paths().is_empty() {
         return None;
     }
 
@@ -30,7 +30,13 @@ pub fn earlier_volumes(task: &Task, store: &Store, specs: &SpecCache) -> Option<
         .filter(|(_, status)| status.has_run())
         .max_by_key(|(other, _)| other.created);
     let Some((last, status)) = last else {
-        return from_bindings(service, own, store);
+        let mut earlier = from_bindings(service, own, store)?;
+
+        // A hook or a command may have another image than its owner.
+        if service.id != task.service {
+            earlier.unplaced.clear();
+        }
+        return Some(earlier);
     };
 
     let spec = specs.get(last.revision)?;
@@ -57,8 +63,13 @@ fn from_bindings(service: &Service, spec: &ServiceSpec, store: &Store) -> Option
         return None;
     }
 
+    let mut unplaced = &in_use & &spec.bound_anonymous_volumes(store);
+    unplaced.retain(|name| path_of(name, spec).is_none());
+
     let paths = Vec::from_iter(in_use.iter().filter_map(|name| path_of(name, spec)));
-    Some(EarlierVolumes::new(spec, &paths, in_use))
+    let mut earlier = EarlierVolumes::new(spec, &paths, in_use);
+    earlier.unplaced = unplaced;
+    Some(earlier)
 }
 
 /// Returns the service's anonymous volumes that have data. The leader also binds the volume of a task

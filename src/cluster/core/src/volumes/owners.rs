@@ -45,7 +45,7 @@ impl<'a> Owners<'a> {
             }
 
             let reason = format!(
-                "{data} has the data of stack {owner}: mount a volume or a directory that only this \
+                "{data} has the data of stack {owner}: mount a volume or a directory that no other \
                  stack uses, make the mount read-only, or set the service label \
                  {OWNER_LABEL}={owner} if this service should write to that data"
             );

@@ -149,16 +149,73 @@ fn new_volume_of_an_image_inside_data_fails_the_update() {
 
 #[test]
 fn replicas_that_would_lose_a_volume_inside_their_mount_do_not_start() {
+    let replicas = |mounts: &[Json]| {
+        let mut web = with_mounts(service("web", "web:1"), mounts);
+        web["Spec"]["Mode"] = json!({"Replicated": {"Replicas": 2}});
+        web["Spec"]["Labels"]["peer.volume.shared"] = json!("true");
+        manifest(&[web])
+    };
+
+    for is_read_only in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.declare_volumes("web:1", &["/up/state"]);
+        let mut mount = volume("shop_up", "/up");
+        mount["ReadOnly"] = json!(is_read_only);
+
+        let number = fixture.submit(&replicas(&[mount.clone()])).unwrap();
+        fixture.expect(number, ReleaseState::Failed);
+        assert_eq!(fixture.engines.nodes[0].running_count(), 0);
+
+        // The volume is no fault until a mount contains it.
+        let mut fixture = Fixture::new();
+        fixture.declare_volumes("web:1", &["/up/state"]);
+        fixture.deploy(&replicas(&[]));
+        let number = fixture.submit(&replicas(&[mount])).unwrap();
+        fixture.expect(number, ReleaseState::RolledBack);
+    }
+}
+
+#[test]
+fn image_must_keep_a_volume_whose_name_does_not_show_its_path() {
+    let with_replicas = |image, replicas: u32| {
+        let mut stack = database(image, &[]);
+        stack["Services"][0]["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+        stack
+    };
+
+    for (image, end) in [
+        ("db:1", ReleaseState::Succeeded),
+        ("db:2", ReleaseState::RolledBack),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.declare_volumes("db:1", &["/my-data"]);
+        fixture.deploy(&with_replicas("db:1", 1));
+        fixture.deploy(&with_replicas("db:1", 0));
+        fixture.run(10);
+
+        let number = fixture.submit(&with_replicas(image, 1)).unwrap();
+        fixture.expect(number, end);
+    }
+}
+
+#[test]
+fn rollback_does_not_hand_data_to_a_service_while_its_writer_runs() {
     let mut fixture = Fixture::new();
-    fixture.declare_volumes("web:1", &["/up/state"]);
-    let mut web = with_mounts(service("web", "web:1"), &[volume("shop_up", "/up")]);
-    web["Spec"]["Mode"] = json!({"Replicated": {"Replicas": 2}});
-    web["Spec"]["Labels"]["peer.volume.shared"] = json!("true");
+    let data = [volume("shop_db", "/d")];
+    let stack = |first: &[Json], second: &[Json]| {
+        manifest(&[
+            with_mounts(service("first", "db:1"), first),
+            with_mounts(service("second", "db:1"), second),
+        ])
+    };
+    fixture.deploy(&stack(&data, &[]));
+    fixture.deploy(&stack(&data, &data));
+    fixture.deploy(&stack(&[], &data));
 
-    let number = fixture.submit(&manifest(&[web])).unwrap();
+    let error = fixture.submit_as(&stack(&data, &[]), Basis::Rollback(1));
 
-    fixture.expect(number, ReleaseState::Failed);
-    assert_eq!(fixture.engines.nodes[0].running_count(), 0);
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("before shop_second has stopped"), "{error}");
 }
 
 #[test]

@@ -145,10 +145,15 @@ impl Mount {
 }
 
 impl ServiceSpec {
+    /// Iterates over the volumes and host directories of the first replica.
+    pub(super) fn mounted_data(&self) -> impl Iterator<Item = MountedData> {
+        let mounts = self.task.container.mounts.iter();
+        mounts.filter_map(|mount| self.data_of(mount))
+    }
+
     /// Returns the volumes and host directories to which the first replica can write.
     pub fn written_data(&self) -> Vec<MountedData> {
-        let mounts = self.task.container.mounts.iter();
-        let data = mounts.filter_map(|mount| self.data_of(mount));
+        let data = self.mounted_data();
         data.filter(|data| data.usage != Usage::Reads).collect()
     }
 

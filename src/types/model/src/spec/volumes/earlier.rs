@@ -5,12 +5,13 @@
 //!
 //! - A volume that the new image no longer declares stays mounted.
 //! - A new volume inside earlier data would hide a part of that data, so its task is rejected.
-//! - So is a task that would lose a new volume inside a mount with its container.
+//! - So is a task that would lose a volume inside a mount with its container, unless the last task
+//!   had the same fault.
 
 use super::Usage;
 use crate::spec::ServiceSpec;
 use crate::volumes::Bindings;
-use crate::volumes::names::anonymous_volume;
+use crate::volumes::names::{anonymous_volume, clean_path};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -19,11 +20,16 @@ use std::path::Path;
 pub struct EarlierVolumes {
     /// The paths of its anonymous volumes that are still bound.
     pub inherited: Vec<String>,
-    /// The paths at which it has stored data, in any kind of volume.
+    /// The names of the bound anonymous volumes whose path is not known. The image must still
+    /// declare them.
+    pub unplaced: BTreeSet<String>,
+    /// The paths at which it had data, in any kind of volume.
     data_paths: BTreeSet<String>,
     /// The names of the anonymous volumes that hide nothing: the task had them too, or they have
     /// data of their own.
     harmless: BTreeSet<String>,
+    /// The paths inside its mounts whose files it has lost with its container.
+    known_losses: BTreeSet<String>,
 }
 
 impl EarlierVolumes {
@@ -35,70 +41,101 @@ impl EarlierVolumes {
         let mut inherited = paths.to_vec();
         inherited.retain(|path| in_use.is_bound(&name_of(path)));
 
-        let mut data_paths = stored_paths(spec);
+        let mut data_paths = data_paths(spec);
         data_paths.extend(inherited.iter().cloned());
+
+        let mut known_losses = BTreeSet::new();
+        if !spec.keeps_anonymous_volumes() {
+            let mounts = spec.lossless_paths();
+            let inside = paths.iter().filter(|it| containing(&mounts, it).is_some());
+            known_losses.extend(inside.cloned());
+        }
 
         let mut harmless = in_use;
         harmless.extend(paths.iter().map(name_of));
         Self {
             inherited,
+            unplaced: BTreeSet::new(),
             data_paths,
             harmless,
+            known_losses,
         }
     }
 
     /// Returns why a task of `spec` must not start with anonymous volumes at `paths` that pass to the
     /// next task, if there is a reason.
     pub fn hidden_data(&self, spec: &ServiceSpec, paths: &[String]) -> Option<String> {
-        let (path, outer) = self.new_volume_inside(&self.data_paths, spec, paths)?;
+        let name_of = |path: &String| anonymous_volume(&spec.name, path);
 
+        let mounted = BTreeSet::from_iter(paths.iter().map(name_of));
+        if let Some(name) = self.unplaced.difference(&mounted).next() {
+            return Some(format!(
+                "the image no longer declares the volume {name}, which has data: list its path \
+                 among the service's volumes, or give it up with `peer volume release --force \
+                 {name}`"
+            ));
+        }
+
+        let (path, outer) = of_image(spec, paths)
+            .filter(|path| !self.harmless.contains(&name_of(path)))
+            .find_map(|path| Some((path, containing(&self.data_paths, path)?)))?;
         Some(format!(
             "the image's new VOLUME {path} would hide a part of the data in {outer}: keep the \
              earlier image, or stop the service and copy those files with `peer volume import \
              --replace {} FILE`",
-            anonymous_volume(&spec.name, path)
+            name_of(path)
         ))
     }
 
     /// Like [`Self::hidden_data`], for volumes that are deleted with the task's container.
     pub fn lost_writes(&self, spec: &ServiceSpec, paths: &[String]) -> Option<String> {
-        let data_paths = stored_paths(spec);
-        let (path, outer) = self.new_volume_inside(&data_paths, spec, paths)?;
+        let mounts = spec.lossless_paths();
+        let (path, outer) = of_image(spec, paths)
+            .filter(|path| !self.known_losses.contains(*path))
+            .find_map(|path| Some((path, containing(&mounts, path)?)))?;
 
         Some(format!(
             "the image has the VOLUME {path}, so the mount at {outer} would not keep those files: \
-             mount a named volume at {path} too"
+             mount a named volume at {path} too, or a tmpfs if they do not matter"
         ))
-    }
-
-    /// Returns one of `paths` that only the new image declares, with the one of `data_paths` that
-    /// contains it.
-    fn new_volume_inside<'a>(
-        &self,
-        data_paths: &'a BTreeSet<String>,
-        spec: &ServiceSpec,
-        paths: &'a [String],
-    ) -> Option<(&'a String, &'a String)> {
-        for path in paths {
-            // The leader has checked the mounts of the spec.
-            let mut mounts = spec.task.container.mounts.iter();
-            let name = anonymous_volume(&spec.name, path);
-            if self.harmless.contains(&name) || mounts.any(|mount| mount.is_at(path)) {
-                continue;
-            }
-
-            let contains = |outer: &&String| *outer != path && Path::new(path).starts_with(outer);
-            if let Some(outer) = data_paths.iter().rfind(contains) {
-                return Some((path, outer));
-            }
-        }
-        None
     }
 }
 
-/// Returns the targets of the mounts in which `spec` stores data.
-fn stored_paths(spec: &ServiceSpec) -> BTreeSet<String> {
-    let written = spec.written_data().into_iter();
-    let stored = written.filter(|data| data.usage == Usage::Stores);
-    stored.map(|data| data.target).collect()
+impl ServiceSpec {
+    /// Returns the targets of the mounts below which a write must be kept, or must fail.
+    pub fn lossless_paths(&self) -> BTreeSet<String> {
+        if self.is_labelled_stateless() {
+            return BTreeSet::new();
+        }
+
+        let mounts = self.task.container.mounts.iter();
+        let read_only = mounts.filter(|mount| mount.read_only);
+
+        let mut paths = data_paths(self);
+        paths.extend(read_only.map(|mount| clean_path(&mount.target)));
+        paths
+    }
+}
+
+/// Iterates over those of `paths` that only the image declares. The leader has checked the others.
+fn of_image<'a>(spec: &'a ServiceSpec, paths: &'a [String]) -> impl Iterator<Item = &'a String> {
+    let mounts = &spec.task.container.mounts;
+    let is_mounted = |path: &String| mounts.iter().any(|mount| mount.is_at(path));
+    paths.iter().filter(move |path| !is_mounted(path))
+}
+
+/// Returns the innermost of `directories` that has `path` below it.
+fn containing<'a>(directories: &'a BTreeSet<String>, path: &str) -> Option<&'a String> {
+    let contains = |outer: &&String| *outer != path && Path::new(path).starts_with(outer);
+    directories.iter().rfind(contains)
+}
+
+/// Returns the targets of the mounts in which `spec` stores or reads data.
+fn data_paths(spec: &ServiceSpec) -> BTreeSet<String> {
+    if spec.is_labelled_stateless() {
+        return BTreeSet::new();
+    }
+
+    let kept = spec.mounted_data().filter(|it| it.usage != Usage::Discards);
+    kept.map(|data| data.target).collect()
 }
