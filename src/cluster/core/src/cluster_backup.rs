@@ -16,7 +16,8 @@ pub use restore::{InvalidBackup, restored_values};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::RequestError;
 use nodes::capture_nodes;
-use peer_model::cluster_backup::{Backup, BackupIngress, BackupObject, BackupTls};
+use peer_model::cluster_backup::{Backup, BackupIngress, BackupLeftover, BackupObject, BackupTls};
+use peer_model::deletion::Data;
 use peer_model::record::{Key, Value};
 use peer_model::secrets::{Object, ObjectKind};
 use peer_model::time::WallTime;
@@ -76,6 +77,16 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .filter_map(|status| Some((status.target.clone(), status.success.clone()?)))
         .collect();
 
+    // A restored cluster has none of the pushed images.
+    let leftovers = store
+        .leftovers()
+        .filter(|leftover| matches!(leftover.data, Data::Volume(_)))
+        .map(|leftover| BackupLeftover {
+            project: leftover.project.clone(),
+            leftover: leftover.clone(),
+        })
+        .collect();
+
     Ok(Backup {
         cluster: cluster.id,
         created: now,
@@ -94,6 +105,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         receivers,
         last_backups,
         stacks,
+        leftovers,
     })
 }
 

@@ -19,7 +19,7 @@ use std::io::{Read, Write};
 const FORMAT: &str = "peer backup";
 /// The latest version of the plaintext. It increases when older releases would restore a file
 /// incompletely.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// The binary logarithm of scrypt's cost. It is the `age` tool's value, and needs 256 MiB.
 const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted from a file. It needs 1 GiB.
@@ -220,6 +220,10 @@ pub fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
 
 /// Returns the first version that has all parts of `backup`, so that older releases can restore it.
 fn lowest_version(backup: &Backup) -> u32 {
+    if !backup.leftovers.is_empty() {
+        return 4;
+    }
+
     let mut releases = backup.stacks.iter().flat_map(|stack| &stack.releases);
     if releases.any(|release| release.grant.is_some()) {
         return 3;

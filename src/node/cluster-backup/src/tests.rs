@@ -112,6 +112,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         receivers: Vec::new(),
         last_backups: Vec::new(),
         stacks: Vec::new(),
+        leftovers: Vec::new(),
     }
 }
 
@@ -215,8 +216,8 @@ fn truncated_or_changed_file_is_rejected() {
 
 #[test]
 fn later_version_and_other_content_are_rejected_without_quoting_them() {
-    let later = br#"{"format":"peer backup","version":4,"backup":{"new":1}}"#;
-    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(4)));
+    let later = br#"{"format":"peer backup","version":5,"backup":{"new":1}}"#;
+    assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(5)));
     for plaintext in [
         "s3cret",
         r#"{"format":"peer backup","version":1,"backup":"s3cret"}"#,

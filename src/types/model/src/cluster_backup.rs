@@ -12,6 +12,7 @@
 use crate::alerts::Receiver;
 use crate::audit::Actor;
 use crate::backups::{BackupSuccess, Repository, Target};
+use crate::deletion::Leftover;
 use crate::https::edge::EdgeSettings;
 use crate::https::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
 use crate::ids::{ClusterId, NodeId};
@@ -24,6 +25,7 @@ use crate::services::rebalance::RebalancePolicy;
 use crate::stacks::{Release, Stack};
 use crate::time::WallTime;
 use crate::trust::grant::Grant;
+use peer_api_types::Project;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -71,6 +73,9 @@ pub struct Backup {
     /// The stacks that have releases or variables.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stacks: Vec<BackupStack>,
+    /// The stack that owns each volume of a removed service.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leftovers: Vec<BackupLeftover>,
 }
 
 impl Backup {
@@ -188,6 +193,15 @@ pub struct BackupStack {
     pub stack: Stack,
     /// The releases, oldest first.
     pub releases: Vec<BackupRelease>,
+}
+
+/// A volume that a removed service has left.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupLeftover {
+    /// The record.
+    pub leftover: Leftover,
+    /// Its [project](Leftover::project), which its own encoding lacks.
+    pub project: Project,
 }
 
 /// One entry of a stack's history.

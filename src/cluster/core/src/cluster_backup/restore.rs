@@ -78,6 +78,12 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         }
         values.extend(stacks::backup::restored_values(saved));
     }
+    for saved in backup.leftovers {
+        let mut leftover = saved.leftover;
+        leftover.project = saved.project;
+        let key = Key::Leftover(leftover.data.clone());
+        values.push((key, Value::Leftover(Box::new(leftover))));
+    }
     for (id, node) in backup.nodes {
         values.push((Key::FormerNode(id), Value::FormerNode(node)));
     }

@@ -172,3 +172,22 @@ fn backup_with_an_invalid_stack_is_refused() {
         assert!(error.to_string().ends_with(r#"stack "shop""#), "{error}");
     }
 }
+
+#[test]
+fn restored_cluster_knows_the_owner_of_data_that_a_stack_has_left() {
+    let mut fixture = Fixture::new();
+    let mount = json!({"Type": "bind", "Source": "/srv/db", "Target": "/d"});
+    let mut stack = manifest(&[super::data::with_mounts(service("db", "db:1"), &[mount])]);
+    stack["Project"] = json!({"Remotes": ["git.test/a"]});
+    fixture.deploy(&stack);
+    fixture
+        .send(StackAction::Remove { with_data: false })
+        .unwrap();
+    let leftovers = |it: &Fixture| Vec::from_iter(it.cluster.store(0).leftovers().cloned());
+    let before = leftovers(&fixture);
+
+    fixture.restore_after(DAY);
+
+    assert_eq!(before.len(), 1);
+    assert_eq!(leftovers(&fixture), before);
+}
