@@ -6,6 +6,7 @@
 //! - `push` copies a new image to a few nodes, and then writes its record.
 //! - `fetch` gets an image for a task from any node that has it.
 //! - `resolver` finds the digest that a tag stands for.
+//! - [`registry`] reads the configuration of an image that no node has pulled.
 //! - `spare` keeps a second copy of each image that tasks run.
 //! - `server` executes the requests of other nodes.
 //! - `protocol` defines their messages.
@@ -21,6 +22,7 @@ mod fetch;
 mod kept_upload;
 mod protocol;
 mod push;
+pub mod registry;
 mod resolver;
 mod server;
 mod spare;

@@ -35,7 +35,7 @@ pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
         return response::ok(&response);
     }
 
-    image_volumes::add(api, &mut manifest).await;
+    image_volumes::add(api, &mut manifest).await?;
     let draft = Draft::new(manifest)?;
     let stack = stack.to_owned();
     let grant = agent_handle::current_grant();
