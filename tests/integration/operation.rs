@@ -1,7 +1,7 @@
 //! Tests of daily operation: the logs and the usage of a stack, crashes, and waiting for a drain.
 
 use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand};
-use crate::support::wait_until;
+use crate::support::{http, wait_until};
 use serde_json::{Value, json};
 
 const IN_SHOP: &str = "--label com.docker.stack.namespace=shop";
@@ -232,7 +232,20 @@ async fn drain_is_refused_for_a_task_that_never_restarts() {
             .expect_error("--restart-condition on-failure web");
     }
 
+    // Docker's client has no check of its own.
+    let socket = cli.demo.socket(0);
+    let mut node = http::get("/nodes/node1")
+        .send(&socket)
+        .await
+        .expect_json(200);
+    node["Spec"]["Availability"] = "drain".into();
+    let path = format!("/nodes/node1/update?version={}", node["Version"]["Index"]);
+    let refused = http::post(&path, &node["Spec"]).send(&socket).await;
+    assert!(refused.body.contains("would stop web"), "{}", refused.body);
+
     assert!(!cli.run(0, "node ls").await.contains("Drain"));
+    cli.run(0, "node update --availability drain --force node1")
+        .await;
     cli.demo.shutdown().await;
 }
 

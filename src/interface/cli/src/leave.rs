@@ -361,7 +361,7 @@ mod tests {
                     200,
                     json!({ "ID": "n1", "Version": { "Index": 3 }, "Spec": { "Availability": availability } }),
                 ),
-                ("POST", "/nodes/n1/update?version=3") => {
+                ("POST", "/nodes/n1/update?force=1&version=3") => {
                     assert_eq!(request.body["Availability"], "drain");
                     availability = "drain";
                     (200, json!({}))

@@ -285,14 +285,17 @@ async fn find_revision(
     }
 }
 
-/// Describes the tasks that a drain leaves on `node`.
+/// Describes the tasks that a drain leaves on `node`. Fails if it would stop a server for good.
 async fn remaining_tasks(
     dashboard: &DashboardState,
     node: NodeId,
 ) -> Result<Vec<String>, ApiError> {
     let snapshot = dashboard.agent.snapshot(SnapshotScope::ALL).await?;
-    let plan = drain::plan(&snapshot, node);
+    if let Some(reason) = drain::refusal(&snapshot, node) {
+        return Err(ApiError::invalid(reason));
+    }
 
+    let plan = drain::plan(&snapshot, node);
     let remaining = plan.iter().filter(|tasks| tasks.effect.blocks_drain());
     Ok(remaining
         .map(|tasks| format!("{} stays: {}", tasks.service, tasks.reason))

@@ -55,6 +55,23 @@ pub fn plan(snapshot: &Snapshot, node: NodeId) -> Vec<DrainedTasks> {
     groups.into_values().collect()
 }
 
+/// Returns why `node` must not be drained, if that would stop a server that nothing starts again.
+pub fn refusal(snapshot: &Snapshot, node: NodeId) -> Option<String> {
+    // Neither of these drains changes anything for a task.
+    let view = snapshot.node(node)?;
+    if view.liveness == Liveness::Down || view.spec.availability == Availability::Drain {
+        return None;
+    }
+
+    let mut planned = plan(snapshot, node).into_iter();
+    let DrainedTasks { service, .. } = planned.find(DrainedTasks::stop_for_good)?;
+    Some(format!(
+        "the drain would stop {service}, whose restart policy allows no replacement: run `peer \
+         service update --restart-condition on-failure {service}` first, or use `peer node update \
+         --availability drain --force`"
+    ))
+}
+
 /// Returns true if the task has a container that runs, or will get one.
 fn is_unfinished(view: &TaskView) -> bool {
     let is_live = view.task.desired.is_live();

@@ -120,6 +120,13 @@ pub struct DrainedTasks {
     pub never_restart: bool,
 }
 
+impl DrainedTasks {
+    /// Returns true if the drain stops the tasks, and they do not run again after it.
+    pub fn stop_for_good(&self) -> bool {
+        self.effect == DrainEffect::Stops && self.never_restart
+    }
+}
+
 string_enum! {
     /// What a drain does to a task.
     pub enum DrainEffect {

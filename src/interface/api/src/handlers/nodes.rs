@@ -73,7 +73,7 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
     response::ok(&render::nodes::node(node, &snapshot.cluster.trust_root))
 }
 
-/// Handles `POST /nodes/ID/update`.
+/// Handles `POST /nodes/ID/update`. With the parameter `force`, a drain may stop a server for good.
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let spec: UpdateBody = request::json(&call.body)?;
@@ -96,6 +96,13 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let availability = availability
         .parse::<Availability>()
         .map_err(|e| ApiError::from(e).with_swarm_prefix(&swarm_text))?;
+
+    if availability == Availability::Drain && !query.flag("force") {
+        let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
+        if let Some(reason) = peer_operations::drain::refusal(&cluster, node.id) {
+            return Err(ApiError::invalid(reason));
+        }
+    }
 
     let receipt = api
         .agent

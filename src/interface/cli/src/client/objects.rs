@@ -41,9 +41,10 @@ pub async fn update_node(
         } = client.get(&node_path(node)).await?;
         edit(&mut spec)?;
 
+        // Each command that drains a node has checked the drain's plan, or has a flag to skip that.
         let path = with_query(
             &format!("{}/update", node_path(&id)),
-            &[("version", &version.index.to_string())],
+            &[("force", "1"), ("version", &version.index.to_string())],
         );
         match client.post::<UpdateResponse>(&path, &spec).await {
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {

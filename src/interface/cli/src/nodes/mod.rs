@@ -274,7 +274,7 @@ mod tests {
                     ErrorBody::new(ErrorCode::OutOfSequence, "update out of sequence"),
                 );
             }
-            assert_eq!(request.path, "/nodes/abc/update?version=8");
+            assert_eq!(request.path, "/nodes/abc/update?force=1&version=8");
             assert_eq!(
                 request.body,
                 json!({ "Labels": { "by": "another", "zone": "a" }, "Unknown": 1, "Role": "manager", "Availability": "drain" })
