@@ -195,6 +195,8 @@ string_enum! {
         JobNotUpdated = "job_not_updated",
         /// `peer cluster recover` changed nothing, because the cluster has a quorum.
         NothingToRecover = "nothing_to_recover",
+        /// A revoked client's processes may still run in a task.
+        ProcessesRemain = "processes_remain",
         /// No more specific code applies.
         General = "general",
     }

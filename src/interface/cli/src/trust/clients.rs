@@ -10,7 +10,7 @@ use crate::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
     CertLimits, CertScope, ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, StackStatus,
-    UpdateResponse, percent_encode,
+    UpdateResponse, WarningCode, percent_encode,
 };
 use peer_model::trust::access::ClientRole;
 use peer_model::trust::grant::{Grant, Pattern};
@@ -146,6 +146,12 @@ async fn revoke(name: &str, client: &Client, console: &mut Console) -> Result<()
     };
 
     console.print_warnings(&response.warnings);
+    let mut warnings = response.warnings.coded.iter();
+    if warnings.any(|warning| warning.code == WarningCode::ProcessesRemain) {
+        let message =
+            format!("{name} is revoked, but not all its processes are known to have ended");
+        return Err(CliError::new(message));
+    }
     console.line(name)
 }
 

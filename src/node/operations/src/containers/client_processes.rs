@@ -4,7 +4,8 @@
 //! a certificate therefore gets a *marker* in its environment, which its children inherit. No agent
 //! has to remember anything, so this also finds a process that was detached long ago.
 //!
-//! A process that replaces its environment, and that has no marked ancestor, is not found.
+//! An exec that has dropped its environment, as with `env -i`, could be any client's. It is reported
+//! instead of ended.
 
 use super::ContainerNodes;
 use crate::engine_proxy::{self, body};
@@ -28,6 +29,8 @@ pub(super) const PATH: &str = "client-processes";
 /// A process may start another one between a search and the signal, so the search is repeated.
 const MAX_SEARCHES: usize = 20;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+/// The runtime starts each exec and each health check with an environment of its own, for less time.
+const STARTUP_TIME: Duration = Duration::from_secs(1);
 const MAX_ERROR_BYTES: usize = 4096;
 
 /// Returns the marker of `client`, as an entry of an environment.
@@ -75,10 +78,13 @@ async fn end_on_node(
 
 /// Kills the processes of `client` in the running `containers`, which are ids. It blocks.
 pub(super) fn end(containers: &[String], client: &str) -> io::Result<()> {
+    let list = || Processes::list(Path::new("/proc"), containers);
+
     for _ in 0..MAX_SEARCHES {
-        let found = find(Path::new("/proc"), containers, client)?;
+        let processes = list()?;
+        let found = processes.of_client(client);
         if found.is_empty() {
-            return Ok(());
+            return check_identified(&processes, list);
         }
 
         for pid in found.into_iter().filter_map(Pid::from_raw) {
@@ -93,61 +99,137 @@ pub(super) fn end(containers: &[String], client: &str) -> io::Result<()> {
     Err(io::Error::other("a process does not end"))
 }
 
-/// Returns the marked processes in `containers`, and their descendants.
-fn find(proc: &Path, containers: &[String], client: &str) -> io::Result<BTreeSet<i32>> {
-    let marker = marker(client);
-
-    let mut parents = BTreeMap::new();
-    let mut found = BTreeSet::new();
-    for entry in fs::read_dir(proc)? {
-        let dir = entry?.path();
-        let Some((pid, parent)) = identify(&dir, containers) else {
-            continue;
-        };
-        parents.insert(pid, parent);
-
-        let environment = match fs::read(dir.join("environ")) {
-            Ok(environment) => environment,
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
-            // The process has exited.
-            Err(_) => continue,
-        };
-        let mut variables = environment.split(|byte| *byte == 0);
-        if variables.any(|variable| variable == marker.as_bytes()) {
-            found.insert(pid);
-        }
+/// Fails if an exec among `processes` shows no client, and still shows none in a later `list`.
+fn check_identified(
+    processes: &Processes,
+    list: impl Fn() -> io::Result<Processes>,
+) -> io::Result<()> {
+    let suspects = processes.unidentified_execs();
+    if suspects.is_empty() {
+        return Ok(());
     }
 
-    // This is the case in another pid namespace.
-    if parents.is_empty() && !containers.is_empty() {
-        return Err(io::Error::other(
-            "the agent cannot see the processes of its containers",
-        ));
+    std::thread::sleep(STARTUP_TIME);
+    match (&suspects & &list()?.unidentified_execs()).first() {
+        Some(pid) => Err(io::Error::other(format!(
+            "an exec has replaced its environment, so its client is unknown; on that node, examine \
+             it with `ps {pid}`, and end it with `kill -9 {pid}`"
+        ))),
+        None => Ok(()),
     }
-
-    while let Some((child, _)) = parents
-        .iter()
-        .find(|(pid, parent)| !found.contains(*pid) && found.contains(*parent))
-    {
-        found.insert(*child);
-    }
-    Ok(found)
 }
 
-/// Returns the pid and the parent of the process at `dir`, if it runs in one of `containers`.
-fn identify(dir: &Path, containers: &[String]) -> Option<(i32, i32)> {
-    let pid = dir.file_name()?.to_str()?.parse().ok()?;
+/// The living processes of some containers, by pid.
+struct Processes(BTreeMap<i32, Process>);
 
-    let cgroups = fs::read_to_string(dir.join("cgroup")).ok()?;
-    if !containers.iter().any(|id| cgroups.contains(id)) {
-        return None;
+struct Process {
+    /// The position of its container's id in the list.
+    container: usize,
+    parent: i32,
+    /// When it started, in clock ticks.
+    started: u64,
+    /// Its variables, each followed by a zero byte.
+    environment: Vec<u8>,
+}
+
+impl Processes {
+    fn list(proc: &Path, containers: &[String]) -> io::Result<Self> {
+        let mut processes = BTreeMap::new();
+
+        for entry in fs::read_dir(proc)? {
+            let dir = entry?.path();
+            let Some((pid, mut process)) = Process::read(&dir, containers) else {
+                continue;
+            };
+
+            process.environment = match fs::read(dir.join("environ")) {
+                Ok(environment) => environment,
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+                // The process has exited.
+                Err(_) => continue,
+            };
+            processes.insert(pid, process);
+        }
+
+        // This is the case in another pid namespace.
+        if processes.is_empty() && !containers.is_empty() {
+            return Err(io::Error::other(
+                "the agent cannot see the processes of its containers",
+            ));
+        }
+        Ok(Self(processes))
     }
 
-    // The command's name may contain any byte. The state and the parent follow it.
-    let stat = fs::read(dir.join("stat")).ok()?;
-    let stat = String::from_utf8_lossy(&stat);
-    let (_, fields) = stat.rsplit_once(')')?;
-    Some((pid, fields.split_whitespace().nth(1)?.parse().ok()?))
+    /// Returns the processes with the marker of `client`, and their descendants.
+    fn of_client(&self, client: &str) -> BTreeSet<i32> {
+        let marker = marker(client);
+
+        let mut found = BTreeSet::new();
+        for (pid, process) in &self.0 {
+            if process.variables().any(|it| it == marker.as_bytes()) {
+                found.insert(*pid);
+            }
+        }
+
+        while let Some((child, _)) = self
+            .0
+            .iter()
+            .find(|(pid, process)| !found.contains(*pid) && found.contains(&process.parent))
+        {
+            found.insert(*child);
+        }
+        found
+    }
+
+    /// Returns the execs that lack `HOSTNAME`, which the engine gives to each. An exec's parent is
+    /// outside its container. So is that of the container's main process, which has started first.
+    fn unidentified_execs(&self) -> BTreeSet<i32> {
+        let mut roots = Vec::from_iter(&self.0);
+        roots.retain(|(_, process)| !self.0.contains_key(&process.parent));
+        roots.sort_by_key(|(_, process)| process.started);
+
+        let mut containers = BTreeSet::new();
+        let mut execs = BTreeSet::new();
+        for (pid, process) in roots {
+            let is_main = containers.insert(process.container);
+            if !is_main && !process.variables().any(|it| it.starts_with(b"HOSTNAME=")) {
+                execs.insert(*pid);
+            }
+        }
+        execs
+    }
+}
+
+impl Process {
+    /// Returns the pid and the process at `dir` without its environment, if it runs in one of
+    /// `containers`.
+    fn read(dir: &Path, containers: &[String]) -> Option<(i32, Self)> {
+        let pid = dir.file_name()?.to_str()?.parse().ok()?;
+
+        let cgroups = fs::read_to_string(dir.join("cgroup")).ok()?;
+        let container = containers.iter().position(|id| cgroups.contains(id))?;
+
+        // The command's name may contain any byte. It is the second field in proc_pid_stat(5).
+        let stat = fs::read(dir.join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let fields = Vec::from_iter(stat.rsplit_once(')')?.1.split_whitespace());
+        let field = |number: usize| fields.get(number - 3).copied();
+        if field(3)? == "Z" {
+            return None;
+        }
+
+        let process = Self {
+            container,
+            parent: field(4)?.parse().ok()?,
+            started: field(22)?.parse().ok()?,
+            environment: Vec::new(),
+        };
+        Some((pid, process))
+    }
+
+    fn variables(&self) -> impl Iterator<Item = &[u8]> {
+        self.environment.split(|byte| *byte == 0)
+    }
 }
 
 #[cfg(test)]
@@ -155,27 +237,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_marked_processes_of_own_containers_and_their_descendants_are_found() {
+    fn marked_processes_with_their_descendants_and_unidentified_execs_are_found() {
         let proc = tempfile::tempdir().unwrap();
         for (pid, parent, container, environment) in [
-            (10, 1, "aa", "PATH=/bin"),
-            (11, 1, "aa", "A=b\0PEER_EXEC_CLIENT=bob\0"),
+            (10, 1, "aa", ""),
+            (11, 1, "aa", "HOSTNAME=a\0PEER_EXEC_CLIENT=bob\0"),
             (12, 13, "aa", ""),
             (13, 11, "aa", ""),
             (14, 10, "aa", "PEER_EXEC_CLIENT=bob\0"),
-            (15, 1, "aa", "PEER_EXEC_CLIENT=bobby\0"),
+            (15, 1, "aa", "HOSTNAME=a\0PEER_EXEC_CLIENT=bobby\0"),
             (16, 1, "bb", "PEER_EXEC_CLIENT=bob\0"),
+            (17, 1, "aa", ""),
+            (18, 10, "aa", ""),
         ] {
             let dir = proc.path().join(pid.to_string());
+            let stat = format!("{pid} (a) b) S {parent} {}{pid}", "0 ".repeat(17));
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join("cgroup"), format!("0::/docker/{container}")).unwrap();
-            fs::write(dir.join("stat"), format!("{pid} (a) b) S {parent} 0")).unwrap();
+            fs::write(dir.join("stat"), stat).unwrap();
             fs::write(dir.join("environ"), environment).unwrap();
         }
 
-        let found = find(proc.path(), &["aa".to_owned()], "bob").unwrap();
-        assert_eq!(found, BTreeSet::from([11, 12, 13, 14]));
+        let processes = Processes::list(proc.path(), &["aa".to_owned()]).unwrap();
 
-        assert!(find(proc.path(), &["zz".to_owned()], "bob").is_err());
+        assert_eq!(Vec::from_iter(processes.of_client("bob")), [11, 12, 13, 14]);
+        assert_eq!(Vec::from_iter(processes.unidentified_execs()), [17]);
+        assert!(Processes::list(proc.path(), &["zz".to_owned()]).is_err());
     }
 }

@@ -182,7 +182,7 @@ pub async fn revoke(api: &Api, name: &str) -> ApiResult {
         );
         receipt
             .warnings
-            .push(Warning::new(WarningCode::General, message));
+            .push(Warning::new(WarningCode::ProcessesRemain, message));
     }
 
     response::ok(&UpdateResponse {
