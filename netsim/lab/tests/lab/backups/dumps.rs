@@ -64,9 +64,10 @@ fn failed_load_changes_nothing_and_other_volume_is_copied() {
     assert_eq!(site.in_volume(2, "data", "cat rows"), "current");
     assert_eq!(site.in_volume(2, "media", "cat photo"), "current");
 
-    site.set_labels(&["restore-command=cat >/data/rows"]);
+    site.set_labels(&["restore-command=cat >/data/rows; truncate -s 64M /data/holes"]);
     site.run("peer volume restore --to trial --node node1 data");
     site.in_volume(1, "trial", "seq 500000 | cmp - rows");
+    assert_eq!(site.in_volume(1, "trial", "stat -c %b holes"), "0");
 
     site.run("peer volume restore --replace data media");
     site.wait_for_task(2);

@@ -60,6 +60,8 @@ pub struct State {
 #[serde(rename_all = "PascalCase", default)]
 pub struct MountPoint {
     pub destination: String,
+    /// `None` unless the mount is a volume.
+    pub name: Option<String>,
 }
 
 impl TaskContainer {

@@ -18,10 +18,9 @@ use super::command_error::CommandError;
 use super::container::TaskContainer;
 use crate::backups::BackupContext;
 use crate::volumes::Endpoint;
+use crate::volumes::transfer::read_unbound;
 use crate::{Selection, Snapshot, SnapshotScope, Upload};
-use futures_util::{StreamExt, TryStreamExt, stream};
-use http_body_util::BodyExt;
-use paths::{check_is_mounted, check_not_empty};
+use paths::{check_not_empty, volume_at};
 use peer_core::io::{Request, RequestError, RunSignal};
 use peer_core::view::TaskView;
 use peer_model::backups::RepositoryRequest;
@@ -31,7 +30,6 @@ use peer_model::tasks::TaskPhase;
 use peer_restic::Download;
 use ready::wait_for_port;
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -153,13 +151,15 @@ impl Instance {
         sent: &AtomicU64,
     ) -> Result<BTreeMap<String, Upload>, LoadError> {
         let (task, node) = self.wait_until_running().await?;
-        let container = TaskContainer::of_task(&task, node, &self.context).await?;
+        let container = TaskContainer::of_task(&task, node.clone(), &self.context).await?;
         let inspected = container.inspect().await?;
 
-        let mut paths = BTreeMap::new();
+        // The node's agent reads the files, because the engine's archive lacks their attributes.
+        let mut archives = BTreeMap::new();
         for volume in &plan.volumes {
-            check_is_mounted(&volume.path, &inspected)?;
-            paths.insert(volume.name.clone(), volume.path.clone());
+            let loaded = volume_at(&volume.path, &inspected)?;
+            let archive = read_unbound(self.context.coordinator.clone(), node.clone(), loaded);
+            archives.insert(volume.name.clone(), archive);
         }
 
         wait_for_port(&container, &inspected).await?;
@@ -168,12 +168,8 @@ impl Instance {
 
         // Stop the instance before its files are read, so that they are complete and consistent.
         self.stop(&container).await?;
-        check_not_empty(&container, &paths).await?;
-
-        let archives = paths.into_iter();
-        Ok(archives
-            .map(|(name, path)| (name, lazy_archive(container.clone(), path)))
-            .collect())
+        check_not_empty(&container, &plan.volumes).await?;
+        Ok(archives)
     }
 
     async fn snapshot(&self) -> Result<Snapshot, RequestError> {
@@ -276,15 +272,6 @@ fn reason_to_give_up(task: Option<&TaskView>, waited: Duration) -> Option<String
 
     let message = status.map_or("", |status| &status.message);
     (waited >= TASK_TIMEOUT).then(|| format!("it did not start in time: {message}"))
-}
-
-/// Returns the archive of a directory. The request is sent when the first part is needed.
-fn lazy_archive(container: TaskContainer, path: String) -> Upload {
-    let opening = async move {
-        let archive = container.archive(&path).await.map_err(io::Error::other)?;
-        Ok::<_, io::Error>(archive.into_data_stream())
-    };
-    stream::once(opening).try_flatten().boxed()
 }
 
 #[cfg(test)]

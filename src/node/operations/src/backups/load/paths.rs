@@ -3,28 +3,28 @@
 use super::LoadError;
 use crate::backups::container::{Inspected, TaskContainer};
 use crate::engine_proxy::body;
-use std::collections::BTreeMap;
+use peer_model::spec::DumpedVolume;
 use std::path::Path;
 
 /// The size of a tar archive that has only its top directory.
 const EMPTY_ARCHIVE_BYTES: usize = 3 * 512;
 
-/// Fails unless the instance has a mount at `path`.
-pub(super) fn check_is_mounted(path: &str, inspected: &Inspected) -> Result<(), LoadError> {
+/// Returns the engine's name of the instance's volume at `path`.
+pub(super) fn volume_at(path: &str, inspected: &Inspected) -> Result<String, LoadError> {
     let mut points = inspected.mounts.iter();
-    if !points.any(|point| Path::new(&point.destination) == Path::new(path)) {
-        return Err(LoadError::NoVolume(path.to_owned()));
-    }
-    Ok(())
+    let point = points.find(|point| Path::new(&point.destination) == Path::new(path));
+
+    let name = point.and_then(|point| point.name.clone());
+    name.ok_or_else(|| LoadError::NoVolume(path.to_owned()))
 }
 
-/// Fails unless one of the directories has a file.
+/// Fails unless one of the `volumes` has a file.
 pub(super) async fn check_not_empty(
     container: &TaskContainer,
-    paths: &BTreeMap<String, String>,
+    volumes: &[DumpedVolume],
 ) -> Result<(), LoadError> {
-    for path in paths.values() {
-        let archive = container.archive(path).await?;
+    for volume in volumes {
+        let archive = container.archive(&volume.path).await?;
 
         // The read fails if the archive is longer than an empty one. A broken archive also passes
         // this check, but fails again when it is copied.
@@ -34,6 +34,6 @@ pub(super) async fn check_not_empty(
         }
     }
 
-    let paths = Vec::from_iter(paths.values().map(String::as_str));
+    let paths = Vec::from_iter(volumes.iter().map(|volume| volume.path.as_str()));
     Err(LoadError::Empty(paths.join(" and ")))
 }

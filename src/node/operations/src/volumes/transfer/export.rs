@@ -1,17 +1,19 @@
-//! The export of a volume's archive to a client.
+//! The export of a volume's archive to a client, or to another operation.
 
 use super::{check_not_lost, find_source};
-use crate::Snapshot;
 use crate::volumes::hold::Holds;
 use crate::volumes::protocol::{
     ArchiveItem, ArchiveReceiver, Endpoint, IDLE_TIMEOUT, Request, unexpected_message,
 };
 use crate::volumes::server::QUEUE_CAPACITY;
 use crate::volumes::{Coordinator, VolumeError};
+use crate::{Snapshot, Upload};
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use peer_core::io::VolumeChange;
 use peer_model::record::Hlc;
 use peer_model::volumes::HoldPurpose;
+use std::io;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -55,6 +57,25 @@ pub async fn start_export(
     });
 
     Ok(items)
+}
+
+/// Returns the archive of a volume that has no binding and no writer, by its name in the engine of
+/// `source`. The request is sent when the first part is needed.
+pub fn read_unbound(coordinator: Arc<Coordinator>, source: Endpoint, name: String) -> Upload {
+    let opening = async move {
+        let (out, items) = mpsc::channel(QUEUE_CAPACITY);
+        coordinator.clone().spawn(async move {
+            let result = forward_archive(&coordinator, &source, &name, None, &out).await;
+            let _ = out.send_timeout(result.map(|()| None), IDLE_TIMEOUT).await;
+        });
+
+        stream::try_unfold(items, |mut items| async move {
+            let item = items.recv().await.unwrap_or(Err(VolumeError::Cancelled));
+            let part = item.map_err(io::Error::other)?;
+            Ok::<_, io::Error>(part.map(|part| (part, items)))
+        })
+    };
+    stream::once(opening).flatten().boxed()
 }
 
 /// Stops the volume's tasks, sends its archive, and resumes them. Fails if the hold did not last

@@ -25,7 +25,7 @@ mod plan_move;
 mod queries;
 mod standby;
 
-pub use export::{ExportItem, start_export};
+pub use export::{ExportItem, read_unbound, start_export};
 pub use plan_move::plan_drain;
 pub use queries::{adopt, anonymous_volumes, list, losses, pre_copy_obstacle};
 pub(crate) use queries::{check_not_lost, find, find_source};
