@@ -149,3 +149,24 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     });
     cluster.tear_down();
 }
+
+#[test]
+fn socket_in_a_read_only_directory_stays_covered_when_the_agent_restarts() {
+    let cluster = Cluster::own(1);
+    let socket = cluster.lab.socket(1);
+    let directory = socket.parent().unwrap().display();
+    let create = format!(
+        "peer service create -d --name reader --mount type=bind,src={directory},dst=/host,ro {}",
+        busybox_image()
+    );
+    cluster.run(1, &create);
+    let container = cluster.wait_container(1, "reader");
+
+    cluster.restart_agent(1);
+
+    let mounts = cluster.exec(1, &container, "cat /proc/mounts");
+    let files = cluster.exec(1, &container, "ls /host");
+    assert_eq!(files, "docker.sock\npeer.sock\n", "{mounts}");
+    assert!(mounts.contains("tmpfs /host tmpfs"), "{mounts}");
+    cluster.tear_down();
+}

@@ -141,7 +141,7 @@ impl DockerEngine {
         let is_read_only = access == DockerSocket::ReadOnly;
         let sockets = self.redirected_sockets(access, agent_socket);
         let covers = if is_read_only {
-            Covers::find(mounts, &sockets)
+            self.find_covers(mounts, &sockets, agent_socket).await?
         } else {
             Covers::default()
         };
@@ -192,6 +192,20 @@ impl DockerEngine {
         }
         covers.add_to(mounts, &path);
         Ok(())
+    }
+
+    async fn find_covers(
+        &self,
+        mounts: &[Mount],
+        sockets: &[&Path],
+        agent_socket: &Path,
+    ) -> Result<Covers, OpError> {
+        let covers = Covers::find(mounts, sockets, &[agent_socket]);
+        if covers.is_empty() || self.system_info().await?.live_restore_enabled != Some(true) {
+            return Ok(covers);
+        }
+
+        Ok(Covers::find(mounts, sockets, sockets))
     }
 
     /// Returns the access that the service's label sets, or read-only if the mounts have `ro`.

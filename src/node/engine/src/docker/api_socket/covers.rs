@@ -1,9 +1,8 @@
 //! Mounts that cover the sockets with full access in a directory that is mounted with `ro`.
 //!
-//! The kernel removes a mount when its mount point is deleted, and an agent creates its socket again
-//! at each start. The agent's own directory is therefore covered whole, by a tmpfs that has only the
-//! read-only socket. The engine's socket lasts as long as its containers, unless the engine has
-//! `live-restore` and no socket activation.
+//! The kernel removes a mount when its mount point is deleted. An agent creates its socket again at
+//! each start, and an engine with `live-restore` can do so while its containers run. The directory of
+//! such a *renewed* socket is therefore covered whole, by a tmpfs that has only the read-only socket.
 
 use bollard::models::{Mount, MountTmpfsOptions, MountType};
 use std::collections::BTreeSet;
@@ -11,9 +10,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The directory of the socket of an agent that runs as root.
-const AGENT_DIRECTORY: &str = "/run/peer";
-/// The size of the tmpfs over that directory. It holds only a mount point.
+/// The size of the tmpfs over a directory. It holds only mount points.
 const TMPFS_BYTES: i64 = 4096;
 
 /// The paths in a container that need a cover.
@@ -27,11 +24,10 @@ pub(super) struct Covers {
 
 impl Covers {
     /// Returns the covers for those `sockets` that a read-only directory among `mounts` shows.
-    pub(super) fn find(mounts: &[Mount], sockets: &[&Path]) -> Self {
-        Self::find_with(mounts, sockets, Path::new(AGENT_DIRECTORY))
-    }
+    /// `renewed` are some of the `sockets`.
+    pub(super) fn find(mounts: &[Mount], sockets: &[&Path], renewed: &[&Path]) -> Self {
+        let renewed = BTreeSet::from_iter(renewed.iter().flat_map(fs::canonicalize));
 
-    fn find_with(mounts: &[Mount], sockets: &[&Path], agent_directory: &Path) -> Self {
         let mut covers = Self::default();
         for socket in sockets.iter().flat_map(fs::canonicalize) {
             for mount in mounts {
@@ -42,7 +38,7 @@ impl Covers {
                     continue;
                 }
 
-                if socket.parent() == Some(agent_directory) {
+                if renewed.contains(&socket) {
                     covers.directories.extend(path.parent().map(Path::to_owned));
                 }
                 covers.sockets.insert(path);
@@ -58,7 +54,7 @@ impl Covers {
     /// Adds the covers to `mounts`. `socket` is the container's read-only socket on the node.
     pub(super) fn add_to(self, mounts: &mut Vec<Mount>, socket: &Path) {
         for directory in self.directories {
-            // The task may mount exactly the agent's directory.
+            // The task may mount exactly that directory.
             mounts.retain(|mount| target_of(mount) != directory);
             mounts.push(Mount {
                 typ: Some(MountType::TMPFS),
@@ -144,7 +140,7 @@ mod tests {
         fs::write(&agent, "").unwrap();
 
         let targets = |mut mounts: Vec<Mount>| {
-            let covers = Covers::find_with(&mounts, &[&engine, &agent], &agent_directory);
+            let covers = Covers::find(&mounts, &[&engine, &agent], &[&agent]);
             covers.add_to(&mut mounts, Path::new("/socket"));
             let targets = mounts.into_iter().filter_map(|mount| mount.target);
             Vec::from_iter(targets).join(" ")
