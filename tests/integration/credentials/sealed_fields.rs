@@ -12,7 +12,6 @@ services:
     command: serve --password ${PW}
     user: u${PW}
     working_dir: /${PW}
-    labels: {auth: '${PW}'}
     healthcheck: {test: 'check ${PW}', interval: 100ms}
     logging: {driver: splunk, options: {token: '${PW}'}}
     volumes: ['data:/data', 'share:/share:ro']
@@ -20,8 +19,7 @@ services:
       - {image: 'demo/job:1', command: 'migrate ${PW}', environment: ['A=${PW}']}
       - {image: 'demo/job:1', command: 'seed ${PW}'}
     deploy:
-      labels: {token: '${PW}', peer.backup.dump-command: 'dump -p${PW}',
-        peer.backup.dump-volume: /data}
+      labels: {peer.backup.dump-command: 'dump -p${PW}', peer.backup.dump-volume: /data}
       update_config: {monitor: 100ms}
 volumes:
   data:
@@ -47,7 +45,7 @@ async fn held_value_reaches_tasks_but_no_reader_and_no_disk() {
         .await;
 
     let spec = company.cli.demo.get(0, "/services/shop_web").await["Spec"].to_string();
-    assert_eq!(spec.matches("hunter2").count(), 12, "{spec}");
+    assert_eq!(spec.matches("hunter2").count(), 10, "{spec}");
     assert!(spec.contains("password=hunter0"), "{spec}");
     let hook = company.admin("service inspect shop_web.pre-start").await;
     assert!(
@@ -89,7 +87,7 @@ async fn value_stays_unsealed_until_its_tasks_are_replaced() {
     let before = tasks(&company).await;
 
     company.admin("env set PW=earlier").await;
-    let relabelled = PROJECT.replace("labels: {token", "labels: {a: b, token");
+    let relabelled = PROJECT.replace("labels: {peer", "labels: {a: b, peer");
     company.cli.write_file("compose.yaml", &relabelled);
     company.admin("deploy").await;
     assert_eq!(tasks(&company).await, before);

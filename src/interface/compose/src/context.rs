@@ -10,7 +10,7 @@ use crate::interpolate::MAX_EXPANDED_BYTES;
 use crate::selection::Selection;
 use crate::variables::Environment;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
@@ -97,6 +97,8 @@ pub struct LoadReport {
     pub unknown: Vec<UnknownKey>,
     /// The other errors that did not stop the conversion.
     pub refused: Vec<ComposeError>,
+    /// The limits that are not applied, by key path, each with the reason.
+    pub unenforced: BTreeMap<String, &'static str>,
     /// The Compose files in the order in which they were read.
     pub files: Vec<PathBuf>,
     /// The files whose variables the Compose files can use.

@@ -97,6 +97,7 @@ pub fn convert(
         files: Vec::new(),
         variable_files: Vec::new(),
         resolved: Value::Null,
+        unenforced: BTreeMap::new(),
         notes: Vec::new(),
         warnings: Vec::new(),
     };

@@ -45,11 +45,6 @@ impl Files {
         }
     }
 
-    /// Returns true if the files are those of a deploy that the cluster has accepted.
-    pub fn is_record(&self) -> bool {
-        self.origin == Origin::Record
-    }
-
     /// Returns the text files that were read or found missing.
     pub fn record(&self) -> Texts {
         self.texts.borrow().clone()

@@ -243,9 +243,12 @@ fn treatment_in_service(keys: &[&str]) -> Treatment {
         ["labels", key] | ["deploy", "labels", key] => {
             if SealedField::allows_label(key) {
                 Treatment::SealLabel(key.to_owned())
-            } else {
+            } else if key.starts_with("peer.") {
                 // The other labels of peer have settings, such as the host of a route.
                 Treatment::Harmless
+            } else {
+                // A label exists for programs that read it through the API, such as a proxy.
+                Treatment::Expose
             }
         }
 

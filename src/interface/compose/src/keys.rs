@@ -32,6 +32,8 @@ enum Fate {
     NoEffect(&'static str),
     /// A warning names this consequence.
     LeftOut(&'static str),
+    /// The key is a limit that peer cannot apply. A deploy that adds it fails with this reason.
+    Unenforced(&'static str),
     /// The deploy fails with this reason and advice.
     Refused(&'static str),
 }
@@ -164,8 +166,10 @@ pub fn check(field: &Field<'_>, place: &str, context: &Context<'_>, report: &mut
             Fate::LeftOut(consequence) => {
                 report.warn(&child.path, format!("left out, so {consequence}"));
             }
-            // An older client may have left the key out. Its release must still load.
-            Fate::Refused(_) if context.files.is_record() => {}
+            Fate::Unenforced(reason) => {
+                report.warn(&child.path, "this limit is not applied");
+                report.unenforced.insert(child.path, reason);
+            }
             Fate::Refused(reason) => report.refused.push(child.error(KeyError::Refused(reason))),
         }
     }

@@ -50,6 +50,8 @@ pub struct Stack {
     pub services: Vec<Service>,
     /// The values of the cluster's variables that it would store in plain text.
     pub exposures: BTreeSet<crate::Exposure>,
+    /// The limits that are not applied, by key path, each with the reason.
+    pub unenforced: BTreeMap<String, &'static str>,
     /// The folder of the first Compose file.
     pub dir: PathBuf,
     /// The names of the selected Compose files and variable files, relative to `dir`.
@@ -265,6 +267,7 @@ impl Loader {
         stack.source = json!(self.source(&variables)).to_string();
         stack.files = std::mem::take(&mut report.files);
         stack.variable_files = std::mem::take(&mut report.variable_files);
+        stack.unenforced = std::mem::take(&mut report.unenforced);
         stack.notes = std::mem::take(&mut report.notes);
         stack.warnings = warnings(report);
         Ok(stack)

@@ -298,7 +298,6 @@ impl<'a> ServiceValidator<'a> {
             store: self.store,
             keyring: self.keyring,
         };
-        spec.check_sealed_labels()?;
         let hook = spec.pre_start.clone();
         let (json, env) = sealer.seal_spec(spec_json, &spec.task.container.env)?;
 

@@ -116,15 +116,10 @@ async fn check_and_respond<F: Future<Output = Response>>(
         .run(&api, Box::pin(respond(api.clone(), route, request)))
         .await;
 
-    // Only a client of a socket has no certificate.
-    let labels = match caller.certificate {
-        Some(_) => redact::SealedLabels::Hidden,
-        None => redact::SealedLabels::Shown,
-    };
     match filter {
         Filter::None => response,
-        Filter::RedactEvents => redact::event_stream(response, labels),
-        Filter::Redact => redact::response(response, labels)
+        Filter::RedactEvents => redact::event_stream(response),
+        Filter::Redact => redact::response(response)
             .await
             .unwrap_or_else(ApiError::into_response),
     }

@@ -7,7 +7,6 @@ mod events;
 mod sealed;
 
 pub use events::event_stream;
-pub use sealed::SealedLabels;
 
 use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
@@ -22,7 +21,7 @@ const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
 const PLACEHOLDER: &str = "<redacted>";
 
 /// Redacts a successful response. Fails if its body is not JSON.
-pub async fn response(response: Response, labels: SealedLabels) -> ApiResult {
+pub async fn response(response: Response) -> ApiResult {
     if !response.status().is_success() {
         return Ok(response);
     }
@@ -31,7 +30,7 @@ pub async fn response(response: Response, labels: SealedLabels) -> ApiResult {
     let bytes = axum::body::to_bytes(body, MAX_RESPONSE_BYTES)
         .await
         .map_err(unreadable)?;
-    let redacted = document(&bytes, labels).map_err(unreadable)?;
+    let redacted = document(&bytes).map_err(unreadable)?;
 
     // The body has changed, so these headers are no longer valid.
     parts.headers.remove(CONTENT_LENGTH);
@@ -44,36 +43,36 @@ fn unreadable(error: impl std::fmt::Display) -> ApiError {
 }
 
 /// Redacts a JSON document.
-fn document(bytes: &[u8], labels: SealedLabels) -> serde_json::Result<Vec<u8>> {
+fn document(bytes: &[u8]) -> serde_json::Result<Vec<u8>> {
     let Ok(items) = serde_json::from_slice::<Vec<&RawValue>>(bytes) else {
         let whole = serde_json::from_slice(bytes)?;
-        return serde_json::to_vec(&redact_raw(whole, labels)?);
+        return serde_json::to_vec(&redact_raw(whole)?);
     };
 
     // A list is parsed one element at a time, because a parsed value is many times larger.
     let redacted: Vec<_> = items
         .into_iter()
-        .map(|item| redact_raw(item, labels))
+        .map(|item| redact_raw(item))
         .collect::<Result<_, _>>()?;
     serde_json::to_vec(&redacted)
 }
 
-fn redact_raw(raw: &RawValue, labels: SealedLabels) -> serde_json::Result<Box<RawValue>> {
+fn redact_raw(raw: &RawValue) -> serde_json::Result<Box<RawValue>> {
     let mut value = serde_json::from_str(raw.get())?;
-    redact("", &mut value, labels);
+    redact("", &mut value);
     serde_json::value::to_raw_value(&value)
 }
 
 /// Redacts the value of the field `name`, which is in lowercase.
-fn redact(name: &str, value: &mut Value, labels: SealedLabels) {
-    sealed::redact_fields(value, labels);
+fn redact(name: &str, value: &mut Value) {
+    sealed::redact_fields(value);
 
     match value {
         // Operators choose these keys.
         _ if name == "labels" => {}
         Value::Array(items) => {
             for item in items {
-                redact(name, item, labels);
+                redact(name, item);
             }
         }
         Value::String(entry) if name == "env" => {
@@ -89,7 +88,7 @@ fn redact(name: &str, value: &mut Value, labels: SealedLabels) {
         Value::Object(fields) => {
             fields.retain(|key, _| !is_sensitive(name, &key.to_ascii_lowercase()));
             for (key, value) in fields {
-                redact(&key.to_ascii_lowercase(), value, labels);
+                redact(&key.to_ascii_lowercase(), value);
             }
         }
         _ => {}
@@ -125,10 +124,8 @@ mod tests {
             "State": { "Health": { "Status": "healthy", "Log": [{ "Output": "hunter2" }] } },
             "Version": { "Index": u64::MAX },
         }]);
-        let output: Value = serde_json::from_slice(
-            &document(input.to_string().as_bytes(), SealedLabels::Hidden).unwrap(),
-        )
-        .unwrap();
+        let output: Value =
+            serde_json::from_slice(&document(input.to_string().as_bytes()).unwrap()).unwrap();
         let expected = json!([{
             "JoinTokens": { "Worker": "", "Manager": "" },
             "Spec": { "Labels": labels, "LogDriver": { "Name": "splunk" } },
@@ -137,6 +134,6 @@ mod tests {
             "Version": { "Index": u64::MAX },
         }]);
         assert_eq!(output, expected);
-        assert!(document(b"not JSON", SealedLabels::Hidden).is_err());
+        assert!(document(b"not JSON").is_err());
     }
 }

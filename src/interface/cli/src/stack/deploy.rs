@@ -6,6 +6,7 @@ use super::folder::{current_commit, identify, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::manifest_of;
 use super::networks::check_networks;
+use super::new_faults::check_new_faults;
 use super::proposal::{HiddenValues, MAX_ATTEMPTS, Proposal, keeps_changing, report_refusal};
 use super::report::{DeployReport, Format};
 use super::validate::check_lost_variables;
@@ -117,7 +118,7 @@ impl ComposeArgs {
         for warning in &stack.warnings {
             values.warn(warning, console);
         }
-        super::exposures::check_exposures(&stack, client).await?;
+        check_new_faults(&stack, client).await?;
 
         if self.project.is_some() && self.files.stack.is_some() {
             check_not_a_service(loader, &stack, client).await?;

@@ -14,10 +14,10 @@ mod scope;
 #[cfg(test)]
 mod tests;
 
-use super::exposures::check_exposures;
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::{manifest_of, objects_of};
 use super::networks::check_networks;
+use super::new_faults::check_new_faults;
 use super::proposal::{HiddenValues, Proposal, report_refusal};
 use super::validate::{check_lost_variables, check_project};
 use super::volumes::{check_external_volumes, label_volume_groups};
@@ -131,7 +131,7 @@ impl Derivation<'_> {
     ) -> Result<(), CliError> {
         let stack = &mut merged.stack;
 
-        check_exposures(stack, client).await?;
+        check_new_faults(stack, client).await?;
         if stack.dialect == Dialect::Project {
             check_project(stack)?;
             // Only the volumes that the new variables add are checked.

@@ -40,8 +40,15 @@ fn each_key_of_service_is_sealed_exposed_or_harmless() {
         ("entrypoint: [run, '${PW}']", r#"[] ["Command"] "#),
         ("healthcheck: {test: check $PW}", r#"[] ["Healthcheck"] "#),
         ("user: $PW, working_dir: /$PW", r#"[] ["User","Dir"] "#),
-        ("labels: [a=$PW, b=hunter2]", r#"[] [{"Label":"a"}] "#),
-        ("deploy: {labels: {a: $PW}}", r#"[{"Label":"a"}] [] "#),
+        ("labels: [a=$PW, b=x]", "[] [] services.a.labels.a"),
+        (
+            "deploy: {labels: {a: $PW}}",
+            "[] [] services.a.deploy.labels.a",
+        ),
+        (
+            "deploy: {labels: {peer.backup.pre-command: a $PW}}",
+            r#"[{"Label":"peer.backup.pre-command"}] [] "#,
+        ),
         (
             "logging: {driver: x, options: {t: $PW}}",
             r#"[] [{"LogOption":"t"}] "#,

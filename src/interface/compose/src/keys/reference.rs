@@ -23,6 +23,7 @@ fn render_row(row: &Row, prefix: &str) -> Option<String> {
         Fate::Adapted(how) => format!("Adapted: {how}"),
         Fate::NoEffect(reason) => format!("No effect: {reason}"),
         Fate::LeftOut(consequence) => format!("Left out, so {consequence}"),
+        Fate::Unenforced(reason) => format!("Refused unless the stack already has it: {reason}"),
         Fate::Refused(reason) => format!("Refused: {reason}"),
     };
     let case = match row.case {

@@ -426,7 +426,7 @@ const SERVICE: &[Row] = &[
         "cpu_shares",
         "the tasks get the default share of a busy CPU",
     ),
-    refused(
+    unenforced(
         "cpuset",
         "a task can use all CPUs of its node; limit it with `cpus`, and delete the key",
     ),
@@ -435,7 +435,7 @@ const SERVICE: &[Row] = &[
         "the tasks get no real-time CPU budget",
     ),
     left_out("memswap_limit", "the tasks swap by their node's defaults").when(Value("-1")),
-    refused(
+    unenforced(
         "memswap_limit",
         "a task swaps by its node's defaults; delete the key to accept that",
     ),
@@ -444,11 +444,11 @@ const SERVICE: &[Row] = &[
         "oom_kill_disable",
         "the kernel can kill a task that runs out of memory",
     ),
-    refused(
+    unenforced(
         "blkio_config",
         "a task's disk throughput is not limited; delete the key to accept that",
     ),
-    refused(
+    unenforced(
         "storage_opt",
         "the size of a container's own files is not limited; delete the key to accept that",
     ),
@@ -551,6 +551,10 @@ const fn no_effect(keys: &'static str, reason: &'static str) -> Row {
 
 const fn left_out(keys: &'static str, consequence: &'static str) -> Row {
     Row::new(keys, Fate::LeftOut(consequence))
+}
+
+const fn unenforced(keys: &'static str, reason: &'static str) -> Row {
+    Row::new(keys, Fate::Unenforced(reason))
 }
 
 const fn refused(keys: &'static str, reason: &'static str) -> Row {

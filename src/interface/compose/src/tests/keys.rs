@@ -227,21 +227,23 @@ fn fixed_address_is_reserved_for_the_service_or_reported() {
 }
 
 #[test]
+fn limits_that_are_not_applied_are_listed() {
+    let stack = load(
+        "services: {a: {image: x, cpuset: '0', memswap_limit: 1g, storage_opt: {size: 1G},
+            blkio_config: {weight: 10}}, b: {image: x, memswap_limit: -1}}",
+    );
+
+    let keys = ["blkio_config", "cpuset", "memswap_limit", "storage_opt"];
+    assert_eq!(
+        Vec::from_iter(stack.unenforced.into_keys()),
+        keys.map(|key| format!("services.a.{key}"))
+    );
+}
+
+#[test]
 fn project_that_would_not_work_is_refused() {
     for (a, b, expected) in [
         ("pre_stop: [{command: x}]", "", "a.pre_stop: not supported"),
-        ("cpuset: '0'", "", "a.cpuset: not supported"),
-        ("memswap_limit: 1g", "", "a.memswap_limit: not supported"),
-        (
-            "storage_opt: {size: 1G}",
-            "",
-            "a.storage_opt: not supported",
-        ),
-        (
-            "blkio_config: {weight: 10}",
-            "",
-            "blkio_config: not supported",
-        ),
         ("runtime: runsc", "", "a.runtime: not supported"),
         ("platform: wasi/wasm", "", "only images for linux"),
         ("network_mode: 'service:b'", "", "share the network of b"),

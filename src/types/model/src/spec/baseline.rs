@@ -355,7 +355,7 @@ fn check_inner_labels(
 }
 
 /// Returns true if peer or Docker reads the label with this key.
-pub(super) fn is_reserved_label(key: &str) -> bool {
+fn is_reserved_label(key: &str) -> bool {
     RESERVED_PREFIXES.iter().any(|it| key.starts_with(it))
 }
 

@@ -9,8 +9,7 @@
 //! compare and schedule specs without any key.
 
 use super::backups::COMMAND_LABELS;
-use super::baseline::is_reserved_label;
-use super::{CanonicalSpec, ContainerSpec, PRE_START_LABEL, ServiceSpec, SpecError, parse};
+use super::{CanonicalSpec, ContainerSpec, PRE_START_LABEL, ServiceSpec, parse};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use peer_api_types as api;
@@ -66,10 +65,10 @@ impl SealedField {
         Self::parse_list(labels.get(SEALED_LABEL).map(String::as_str))
     }
 
-    /// Returns false for a label whose value the cluster must read without a key.
+    /// Returns true for a label with a command. The cluster, or a program such as a proxy, must read
+    /// any other label without a key.
     pub fn allows_label(key: &str) -> bool {
-        let is_command = key == PRE_START_LABEL || COMMAND_LABELS.contains(&key);
-        is_command || !is_reserved_label(key)
+        key == PRE_START_LABEL || COMMAND_LABELS.contains(&key)
     }
 
     fn label_key(&self) -> Option<&str> {
@@ -245,31 +244,6 @@ pub fn with_fields(spec_json: String, fields: Vec<ListedField>) -> String {
             }
         }
     })
-}
-
-impl ServiceSpec {
-    /// Fails if a node would need a sealed label to name a volume or a host.
-    pub fn check_sealed_labels(&self) -> Result<(), SpecError> {
-        let sealed = SealedField::listed_in(&self.labels);
-        if sealed
-            .iter()
-            .flat_map(SealedField::label_key)
-            .all(is_reserved_label)
-        {
-            return Ok(());
-        }
-
-        let container = &self.task.container;
-        let sources = container.mounts.iter().flat_map(|mount| &mount.source);
-        let mut names = sources.chain(&container.hostname);
-        if !names.any(|name| name.contains("{{") && name.contains(".Labels")) {
-            return Ok(());
-        }
-
-        let reason = "a volume's name or the hostname reads the service's labels, and one of them \
-            has a variable of the cluster: write the name without .Service.Labels";
-        Err(SpecError::new("Labels", reason))
-    }
 }
 
 impl ContainerSpec {

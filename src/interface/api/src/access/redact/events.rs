@@ -1,6 +1,6 @@
 //! Removes commands and sealed labels from a stream of events.
 
-use super::sealed::{SealedLabels, redact_labels};
+use super::sealed::redact_labels;
 use axum::body::{Body, Bytes};
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
@@ -11,7 +11,7 @@ use serde_json::Value;
 const EXEC_ACTIONS: [&str; 2] = ["exec_create", "exec_start"];
 
 /// Redacts each line of a successful response.
-pub fn event_stream(response: Response, labels: SealedLabels) -> Response {
+pub fn event_stream(response: Response) -> Response {
     if !response.status().is_success() {
         return response;
     }
@@ -27,13 +27,13 @@ pub fn event_stream(response: Response, labels: SealedLabels) -> Response {
         let complete = std::mem::replace(&mut pending, rest);
 
         let lines = complete.split_inclusive(|byte| *byte == b'\n');
-        Bytes::from_iter(lines.flat_map(|line| redact_line(line, labels)))
+        Bytes::from_iter(lines.flat_map(|line| redact_line(line)))
     });
     Response::from_parts(parts, Body::from_stream(chunks))
 }
 
 /// Returns the line of one event. A line that is no JSON is dropped.
-fn redact_line(line: &[u8], labels: SealedLabels) -> Vec<u8> {
+fn redact_line(line: &[u8]) -> Vec<u8> {
     let Ok(original) = serde_json::from_slice::<Value>(line) else {
         return Vec::new();
     };
@@ -50,7 +50,7 @@ fn redact_line(line: &[u8], labels: SealedLabels) -> Vec<u8> {
     }
 
     if let Some(attributes) = event.pointer_mut("/Actor/Attributes") {
-        redact_labels(attributes, labels);
+        redact_labels(attributes);
     }
 
     if event == original {
@@ -77,7 +77,7 @@ mod tests {
         let chunks = Vec::from_iter(text.as_bytes().chunks(7).map(|it| Ok::<_, !>(it.to_vec())));
         let response = Response::new(Body::from_stream(futures_util::stream::iter(chunks)));
 
-        let body = event_stream(response, SealedLabels::Hidden).into_body();
+        let body = event_stream(response).into_body();
 
         let bytes = axum::body::to_bytes(body, 4096).await.unwrap();
         let output = String::from_utf8_lossy(&bytes);

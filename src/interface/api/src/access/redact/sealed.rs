@@ -7,20 +7,12 @@ use serde_json::{Value, json};
 /// The places of a process's command line. An engine joins the entrypoint and its arguments.
 const COMMAND_LINE: &[&str] = &["/Command", "/Args", "/Cmd", "/Entrypoint", "/Path"];
 
-/// Whether a client gets the sealed labels that peer itself does not read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SealedLabels {
-    Hidden,
-    /// The client is a task with a read-only socket, such as a proxy. They are written for it.
-    Shown,
-}
-
 fn listed_in(labels: &Value) -> SealedFields {
     SealedField::parse_list(labels[SEALED_LABEL].as_str())
 }
 
 /// Redacts the sealed fields of `object`, if it is a spec or an engine's container.
-pub fn redact_fields(object: &mut Value, labels: SealedLabels) {
+pub fn redact_fields(object: &mut Value) {
     // An inspected container repeats the command line beside its `Config`.
     let mut fields = listed_in(&object["Labels"]);
     fields.extend(listed_in(&object["Config"]["Labels"]));
@@ -47,15 +39,14 @@ pub fn redact_fields(object: &mut Value, labels: SealedLabels) {
     }
 
     if let Some(map) = object.get_mut("Labels") {
-        redact_labels(map, labels);
+        redact_labels(map);
     }
 }
 
 /// Redacts the values in a `map` of labels that it lists as sealed.
-pub fn redact_labels(map: &mut Value, labels: SealedLabels) {
+pub fn redact_labels(map: &mut Value) {
     for field in listed_in(map) {
         if let SealedField::Label(key) = field
-            && (labels == SealedLabels::Hidden || key.starts_with("peer."))
             && let Some(value) = map.get_mut(&key)
         {
             *value = json!(PLACEHOLDER);
@@ -68,8 +59,8 @@ mod tests {
     use super::*;
     use crate::access::redact::document;
 
-    fn redacted(input: &Value, labels: SealedLabels) -> String {
-        String::from_utf8(document(input.to_string().as_bytes(), labels).unwrap()).unwrap()
+    fn redacted(input: &Value) -> String {
+        String::from_utf8(document(input.to_string().as_bytes()).unwrap()).unwrap()
     }
 
     #[test]
@@ -88,15 +79,9 @@ mod tests {
             {"Path": "hunter2", "Args": ["hunter2"], "Config": config},
         ]);
 
-        let output = redacted(&input, SealedLabels::Hidden);
+        let output = redacted(&input);
         assert!(
             !output.contains("hunter") && output.contains("shown"),
-            "{output}"
-        );
-
-        let output = redacted(&input, SealedLabels::Shown);
-        assert!(
-            !output.contains("hunter2") && output.contains("hunter-label"),
             "{output}"
         );
     }

@@ -10,6 +10,9 @@ use peer_compose::{Selection, Stack, is_dotenv};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// The endings of the dotenv files that only show which variables exist.
+const TEMPLATE_EXTENSIONS: [&str; 4] = ["dist", "example", "sample", "template"];
+
 /// The files of the deployed environment, and of the others. Their folders have no symbolic links.
 pub struct EnvironmentFiles {
     /// The files whose values the deploy reads, and the project's dotenv file of each environment
@@ -19,6 +22,10 @@ pub struct EnvironmentFiles {
     own: BTreeSet<PathBuf>,
     /// The Compose files of other environments, and the files with values that any environment names.
     listed: BTreeSet<PathBuf>,
+    /// The files with values that any environment names.
+    named: BTreeSet<PathBuf>,
+    /// The project's folder.
+    dir: PathBuf,
     selection: Selection,
 }
 
@@ -31,7 +38,8 @@ impl EnvironmentFiles {
         own.extend(stack.files.iter().map(|file| locate(file)));
 
         let named = stack.selection.files_with_values_of_all_environments();
-        let mut listed = BTreeSet::from_iter(named.iter().map(|file| locate(file)));
+        let named = BTreeSet::from_iter(named.iter().map(|file| locate(file)));
+        let mut listed = named.clone();
 
         private.insert(dir.join(".env"));
         for (name, compose_file) in stack.selection.other_environments() {
@@ -43,6 +51,8 @@ impl EnvironmentFiles {
             private,
             own,
             listed,
+            named,
+            dir: dir.to_owned(),
             selection: stack.selection.clone(),
         }
     }
@@ -58,10 +68,22 @@ impl EnvironmentFiles {
             return is_listed || !self.selection.own_file(file).is_ok_and(|own| own == file);
         }
 
-        // Nothing shows that this project has environments at all, so a file that Git tracks counts
-        // as a source, such as `.env.example`.
-        let is_own = self.own.contains(file) || file.ends_with(".env");
-        !is_own && !git.is_some_and(|git| git.tracks(file))
+        if self.own.contains(file) || file.ends_with(".env") {
+            return false;
+        }
+        self.has_values_of_environment(file) || !git.is_some_and(|git| git.tracks(file))
+    }
+
+    /// Returns true if `-e` could read `file` in place of the project's own `.env`. Any other file
+    /// that Git tracks counts as a source.
+    fn has_values_of_environment(&self, file: &Path) -> bool {
+        let extension = file.extension().unwrap_or_default();
+        if TEMPLATE_EXTENSIONS.iter().any(|it| extension == *it) {
+            return false;
+        }
+
+        let is_beside_own = is_dotenv(file) && file.parent() == Some(&self.dir);
+        self.dir.join(".env").is_file() && (is_beside_own || self.named.contains(file))
     }
 }
 

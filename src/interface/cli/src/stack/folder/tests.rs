@@ -576,6 +576,19 @@ async fn build_that_would_get_private_files_is_refused_until_they_are_excluded()
 }
 
 #[tokio::test]
+async fn tracked_dotenv_file_of_another_environment_reaches_no_image() {
+    for (file, is_refused) in [(".env.staging", true), (".env.example", false)] {
+        let files = [DOCKERFILE, (".dockerignore", ".env"), (file, "A=1")];
+        let mut folder = Folder::new(&files);
+        folder.write(&[(".env", "A=2")]);
+
+        let result = folder.deploy_file("services: {web: {build: .}}").await;
+
+        assert_eq!(result.is_err(), is_refused, "{file}");
+    }
+}
+
+#[tokio::test]
 async fn private_file_is_refused_only_in_a_context_from_which_it_is_read() {
     for (instruction, is_refused) in [
         ("COPY . .", false),
