@@ -73,4 +73,5 @@ mod standby;
 mod support;
 #[path = "../../../../tests/conformance/trees.rs"]
 mod trees;
+mod upgrade;
 mod volumes;
