@@ -157,13 +157,14 @@ fn core_staging_credential_works_and_reaches_neither_production_nor_a_node() {
     );
     let processes = company
         .0
-        .run(1, "for id in $(docker ps -q); do docker top $id; done");
-    assert!(!processes.contains("sleep 100"), "{processes}");
+        .run(2, "for id in $(docker ps -q); do docker top $id; done");
+    assert!(processes.contains("sleep 1000"), "{processes}");
+    assert!(!processes.contains("sleep 100\n"), "{processes}");
 
     // Nothing shows which client has started this one.
     let unmarked = "docker exec -d $(docker ps -qf name=staging_web) env -i /bin/sleep 100
         peer cert revoke bob";
-    let revoked = company.0.try_run(1, unmarked);
+    let revoked = company.0.try_run(2, unmarked);
     let error = String::from_utf8_lossy(&revoked.stderr);
     assert!(!revoked.status.success(), "{error}");
     assert!(error.contains("has replaced its environment"), "{error}");
