@@ -38,8 +38,8 @@ impl LoadError {
                 "if all services belong to profiles, enable one with --profile NAME".to_owned(),
             ),
             ComposeError::UnsetVariable { name, .. } => Some(format!(
-                "set it in the environment or in .env; write ${{{name}:-}} if it is optional, or \
-                 $$ for a literal dollar sign"
+                "set it with `peer env set`, in the environment, or in .env (.env.NAME with -e \
+                 NAME); write ${{{name}:-}} if it is optional, or $$ for a literal dollar sign"
             )),
             ComposeError::UnreadFile(_) => Some(
                 "name all files with -c, or ignore the variable: COMPOSE_FILE= peer deploy"

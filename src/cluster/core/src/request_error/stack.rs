@@ -63,7 +63,7 @@ pub enum StackError {
     /// A deploy would put a lifetime on the stack with this name.
     #[error(
         "stack {0} already has services, volumes or variables and no lifetime, so --ttl would \
-         delete them: choose another name for the preview"
+         delete them: choose another name, or first delete them with `peer stack rm --volumes {0}`"
     )]
     NoPreview(String),
     /// A rollback has nothing to do.

@@ -9,6 +9,7 @@ use crate::stacks::split_suffix;
 use peer_model::services::Service;
 use peer_model::spec::{PortLabel, PortOptions, Route, RouteRules, ServiceSpec, admits_more};
 use peer_store::Store;
+use std::collections::BTreeSet;
 
 /// A service label that keeps a restriction in force.
 pub struct KeptGuard {
@@ -28,34 +29,66 @@ impl KeptGuard {
     }
 }
 
-/// Returns the labels that `earlier` needs so that the return of `service` to it widens no access.
+/// Returns the labels that `earlier` needs so that its return widens no access. `service` has its
+/// name, unless that was removed. `displaced` are the services that were just removed in its favor.
 pub fn kept_guards(
-    service: &Service,
+    service: Option<&Service>,
     earlier: &ServiceSpec,
+    displaced: &[ServiceSpec],
     store: &Store,
     specs: &SpecCache,
 ) -> Vec<KeptGuard> {
-    let mut guards = tightened_routes(&earlier.routes, store, specs);
-    guards.extend(needed_routes(service, &earlier.routes, store, specs));
+    let current = service.and_then(|service| specs.get(service.current));
+    let replaced = Vec::from_iter(current.map(AsRef::as_ref).into_iter().chain(displaced));
 
-    if let Some(current) = specs.get(service.current) {
-        guards.extend(tightened_ports(current, earlier));
+    let mut in_force = Vec::from_iter(specs.all_routes(store).map(|(_, route)| route));
+    in_force.extend(displaced.iter().flat_map(|spec| &spec.routes));
+
+    let mut guards = tightened_routes(&earlier.routes, &in_force, &replaced);
+    if let Some(service) = service {
+        guards.extend(needed_routes(service, &earlier.routes, store, specs));
+    }
+    for spec in replaced {
+        guards.extend(tightened_ports(spec, earlier));
     }
     guards
 }
 
-/// Returns those of the returning `routes` that lack a restriction of the route which now gets their
-/// requests, each with that restriction.
-pub fn tightened_routes(routes: &[Route], store: &Store, specs: &SpecCache) -> Vec<KeptGuard> {
+/// Returns a restriction of one of the specs `before` that `spec` lacks at the same address or port.
+pub fn lifted_guard(spec: &ServiceSpec, before: &[ServiceSpec]) -> Option<KeptGuard> {
+    let in_force = Vec::from_iter(before.iter().flat_map(|other| &other.routes));
+    let mut guards = tightened_routes(&spec.routes, &in_force, &[]);
+
+    let numbers = BTreeSet::from_iter(spec.ports.iter().map(|port| port.published));
+    for other in before {
+        let mut ports = other.ports.iter();
+        if ports.any(|port| port.published != 0 && numbers.contains(&port.published)) {
+            guards.extend(tightened_ports(other, spec));
+        }
+    }
+    guards.into_iter().next()
+}
+
+/// Returns those of the returning `routes` that lack a restriction, each with that restriction. It is
+/// that of the route `in_force` which now gets their requests, or of their own label in one of the
+/// `replaced` specs, if that has moved to another address.
+fn tightened_routes(
+    routes: &[Route],
+    in_force: &[&Route],
+    replaced: &[&ServiceSpec],
+) -> Vec<KeptGuard> {
+    let mut moved = Vec::from_iter(replaced.iter().flat_map(|spec| &spec.routes));
+    moved.retain(|other| routes.iter().all(|it| it.address() != other.address()));
+
     let mut guards = Vec::new();
-
     for route in routes.iter().filter(|route| route.proxy().is_some()) {
-        let in_force = specs.all_routes(store).map(|(_, route)| route);
-        let Some(current) = receiver_of(route, in_force) else {
-            continue;
-        };
+        let receiver = receiver_of(route, in_force.iter().copied());
+        let own = moved.iter().copied().filter(|it| it.name == route.name);
 
-        let rules = tighten(&route.rules, &current.rules);
+        let mut rules = route.rules.clone();
+        for current in own.chain(receiver) {
+            rules = tighten(&rules, &current.rules);
+        }
         if rules != route.rules {
             let route = Route {
                 rules,

@@ -204,7 +204,8 @@ impl<'a> ServiceValidator<'a> {
         service: &Service,
         earlier: &ServiceSpec,
     ) -> Result<(), RequestError> {
-        if let Some(guard) = kept_guards(service, earlier, self.store, self.specs).first() {
+        let guards = kept_guards(Some(service), earlier, &[], self.store, self.specs);
+        if let Some(guard) = guards.first() {
             let reason = format!(
                 "a rollback would open {} to more clients: use `peer service update`, or `peer \
                  stack rollback`, which keeps the restriction",

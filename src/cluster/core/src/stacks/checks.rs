@@ -10,8 +10,8 @@ use super::order::{Transition, describe_port, fixed_ports};
 use super::writer::{has_run_on_volume, may_upgrade_data};
 use super::{Deployed, Refusal};
 use crate::cluster::ClusterState;
-use crate::services::guards::needed_routes;
-use crate::volumes::hidden;
+use crate::services::guards::{lifted_guard, needed_routes};
+use crate::volumes::hidden::{self, Successors};
 use peer_model::ids::ServiceId;
 use peer_model::networks::fixed_addresses;
 use peer_model::spec::{PRE_START_LABEL, PublishMode, ServiceSpec};
@@ -138,6 +138,7 @@ fn has_passed_hook(name: &str, release: &Release, cluster: &ClusterState) -> boo
 pub fn check_renaming(
     transitions: &[Transition<'_>],
     obsolete: &[&ServiceSpec],
+    successors: Successors,
     store: &Store,
 ) -> Result<(), Refusal> {
     let kept = Vec::from_iter(transitions.iter().map(|it| it.new));
@@ -145,7 +146,7 @@ pub fn check_renaming(
     let added = Vec::from_iter(added.map(|it| it.new));
 
     for removed in obsolete {
-        hidden::check_renaming(removed, &added, &kept, store)
+        hidden::check_renaming(removed, &added, &kept, successors, store)
             .map_err(|reason| Refusal::of_stack(reason, ""))?;
     }
     Ok(())
@@ -204,6 +205,29 @@ pub fn check_no_downgrade(
                 let hint = "to return to it anyway, deploy the earlier files";
                 return Err(Refusal::of_stack(reason, hint));
             }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `release`, whose steps are written, has lifted a restriction of the specs `before` it. A
+/// step keeps the restrictions that it finds, but an earlier step can have removed their service.
+pub fn check_guards(
+    release: &Release,
+    before: &[ServiceSpec],
+    cluster: &ClusterState,
+) -> Result<(), Refusal> {
+    if before.is_empty() {
+        return Ok(());
+    }
+
+    let steps = release.steps.iter();
+    let written = steps.filter(|step| step.state.is_lasting_change());
+    for Deployed { spec, .. } in written.filter_map(|step| Deployed::find(&step.name, cluster)) {
+        if let Some(guard) = lifted_guard(spec, before) {
+            let reason = format!("the rollback would open {} to more clients", guard.subject);
+            let hint = "deploy the earlier files instead, with the restriction if it should stay";
+            return Err(Refusal::of_stack(reason, hint));
         }
     }
     Ok(())

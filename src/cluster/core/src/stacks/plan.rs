@@ -24,6 +24,7 @@ use crate::Core;
 use crate::cluster::ClusterState;
 use crate::images::commands::images_of;
 use crate::io::{RequestError, StackError, Warning};
+use crate::volumes::hidden::Successors;
 use peer_api_types::{ChangeAction, ManifestService, PlanWarning, PlannedChange, ResourceKind};
 use peer_model::audit::Actor;
 use peer_model::images::ImageRef;
@@ -129,8 +130,10 @@ fn try_release(
 
     // The trial runs on a copy, which ends with the notes and the size of the final record.
     let mut finished = started.clone();
+    let restricted = specs_to_keep_restricted(release, cluster);
     let mut writer = Writer::new(Trial::new(cluster), &mut finished, draft, now);
-    let refusals = write_everything(&mut writer);
+    let mut refusals = write_everything(&mut writer);
+    refusals.extend(checks::check_guards(writer.release, &restricted, writer.cluster()).err());
 
     let details = writer.into_plan();
     plan.changes.splice(..0, details.changes);
@@ -149,6 +152,16 @@ fn try_release(
     }
     plan.notes.splice(..0, finished.notes);
     started
+}
+
+/// Returns the deployed specs whose restrictions `release` must not lift.
+fn specs_to_keep_restricted(release: &Release, cluster: &ClusterState) -> Vec<ServiceSpec> {
+    if !release.cause.is_rollback() {
+        return Vec::new();
+    }
+
+    let services = Deployed::in_stack(&release.stack, cluster).into_iter();
+    services.map(|deployed| deployed.spec.clone()).collect()
 }
 
 /// Makes all changes of a release in order, and returns the reasons why some have failed.
@@ -244,6 +257,7 @@ fn prunable_in_rollback<'a>(
 
     checks::check_left_writers(transitions, &left)?;
     checks::check_no_downgrade(transitions, &pruned, cluster)?;
+    checks::check_renaming(transitions, &pruned, Successors::WithData, &cluster.store)?;
     Ok(pruned)
 }
 
@@ -272,7 +286,7 @@ fn order_manifest(
 
     let obsolete = obsolete_services(release, draft, cluster);
     if release.cause == Cause::Deploy {
-        checks::check_renaming(&transitions, &obsolete, &cluster.store)?;
+        checks::check_renaming(&transitions, &obsolete, Successors::Any, &cluster.store)?;
         plan.notes = notes::about_data(release, services, &transitions, cluster);
     }
 

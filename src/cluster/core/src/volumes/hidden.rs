@@ -135,7 +135,8 @@ impl<'a> SpecChange<'a> {
     /// Returns true if an operator has prepared `copy`, and no task changes the `original` meanwhile.
     fn is_current_copy(&self, copy: &MountedData, original: &MountedData) -> bool {
         // Without a binding, the cluster has no record of what an operator has copied.
-        let is_filled = self.store.is_bound(&copy.name) || copy.is_remote || original.is_remote;
+        let is_remote = copy.is_remote || original.is_remote;
+        let is_filled = is_remote || is_filled_after_stop(&copy.name, self.service, self.store);
         is_filled && self.old.is_none_or(is_stopped)
     }
 
@@ -235,6 +236,14 @@ impl<'a> SpecChange<'a> {
     }
 }
 
+/// The added services that count as a removed one under another name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Successors {
+    Any,
+    /// Those that already have a volume in the place of its own, as when a rename is rolled back.
+    WithData,
+}
+
 /// Fails if one of the `added` services could be the `removed` one under another name, and would
 /// start without its data. Nothing shows whether it is, so such a change needs two deploys. `kept`
 /// has all services of the new files.
@@ -242,6 +251,7 @@ pub fn check_renaming(
     removed: &ServiceSpec,
     added: &[&ServiceSpec],
     kept: &[&ServiceSpec],
+    successors: Successors,
     store: &Store,
 ) -> Result<(), String> {
     let mut added = added.to_vec();
@@ -273,8 +283,15 @@ pub fn check_renaming(
         replacements.push((data.name.clone(), at_same_path.collect()));
     }
 
-    for (name, candidates) in replacements {
-        let is_copied = is_stopped(removed) && candidates.iter().any(|(_, it)| store.is_bound(it));
+    let service = store.listed_services().find(|it| it.name == removed.name);
+    for (name, mut candidates) in replacements {
+        if successors == Successors::WithData {
+            candidates.retain(|(_, volume)| store.is_bound(volume));
+        }
+
+        let mut volumes = candidates.iter().map(|(_, volume)| volume);
+        let is_filled = volumes.any(|volume| is_filled_after_stop(volume, service, store));
+        let is_copied = is_stopped(removed) && is_filled;
         let Some((successor, replacement)) = candidates.first().filter(|_| !is_copied) else {
             continue;
         };
@@ -296,11 +313,26 @@ pub fn is_stopped(spec: &ServiceSpec) -> bool {
     spec.mode == Mode::Replicated(0) || spec.mode.is_job()
 }
 
+/// Returns true if `volume` was filled after the last change of `service`, which has stopped it.
+/// Older data lacks the writes since then.
+fn is_filled_after_stop(volume: &str, service: Option<&Service>, store: &Store) -> bool {
+    let binding = store.volume(volume);
+    binding.is_some_and(|binding| service.is_none_or(|service| binding.since >= service.updated))
+}
+
 fn copy_advice(from: &str, to: &str, store: &Store) -> String {
+    let (verb, flags) = if store.is_bound(to) {
+        ("overwrite the older data there", "--replace".to_owned())
+    } else {
+        (
+            "copy the data",
+            format!("--node {}", hostname_of(from, store)),
+        )
+    };
+
     format!(
-        "copy the data with `peer volume export {} | peer volume import --node {} {} -`, or {}",
+        "{verb} with `peer volume export {} | peer volume import {flags} {} -`, or {}",
         argument(from),
-        hostname_of(from, store),
         argument(to),
         release_advice(from)
     )

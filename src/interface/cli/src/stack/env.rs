@@ -189,8 +189,8 @@ impl StackFlags {
 
         let message = format!("the cluster has no stack {stack}; nothing was changed");
         Err(CliError::new(message).hint(
-            "list the stacks with `peer stack ls`; to store variables before the first deploy, run \
-             the command in the project's folder without --stack, or add --force",
+            "list the stacks with `peer stack ls`; to store variables before the first deploy, add \
+             --force",
         ))
     }
 }

@@ -24,6 +24,7 @@ use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::permissions::{self, Territory};
 use peer_model::secrets::ObjectKind;
+use peer_model::spec::ServiceSpec;
 use peer_model::stacks::{Change, Release, Verb};
 use peer_model::time::Now;
 use std::cell::OnceCell;
@@ -47,6 +48,8 @@ pub struct Writer<'a> {
     /// That of the release's grant. It is built at its first use too, and the release's own changes
     /// do not make anything foreign.
     territory: OnceCell<Territory>,
+    /// The services that the current step has removed, because they were in its way.
+    displaced: Vec<ServiceSpec>,
     /// The details of the changes so far.
     plan: Plan,
     /// The size of the trial when the current entry started.
@@ -66,6 +69,7 @@ impl<'a> Writer<'a> {
             draft,
             lookups: None,
             territory: OnceCell::new(),
+            displaced: Vec::new(),
             plan: Plan::default(),
             now,
         }

@@ -6,7 +6,7 @@ use super::services::{api_spec, canonical_json, open_revision, service_change};
 use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use crate::services::commands::ServiceValidator;
-use crate::services::guards::{KeptGuard, kept_guards};
+use crate::services::guards::kept_guards;
 use peer_api_types::{ChangeAction, ServiceSpec};
 use peer_model::jobs::PreStartState;
 use peer_model::probes;
@@ -97,9 +97,7 @@ impl Writer<'_> {
         old: &Service,
         mut spec: ServiceSpec,
     ) -> Result<Restoration, RequestError> {
-        let ClusterState { store, specs, .. } = self.cluster();
-        let guards = kept_guards(old, &parse_without_files(spec.clone())?, store, specs);
-        self.keep_guards(guards, &mut spec);
+        self.keep_guards(Some(old), &mut spec)?;
 
         let differences = self.differences_from(old.id, old.current, &spec)?;
         if differences.is_empty() {
@@ -138,15 +136,24 @@ impl Writer<'_> {
         })
     }
 
-    /// Adds the labels of `guards` to an earlier `spec`, each with a note.
-    pub(super) fn keep_guards(&mut self, guards: Vec<KeptGuard>, spec: &mut ServiceSpec) {
-        for guard in guards {
+    /// Adds the restrictions in force to an earlier `spec`, each with a note. `service` is `None` if
+    /// the rollback creates it again.
+    pub(super) fn keep_guards(
+        &mut self,
+        service: Option<&Service>,
+        spec: &mut ServiceSpec,
+    ) -> Result<(), RequestError> {
+        let ClusterState { store, specs, .. } = self.cluster();
+        let earlier = parse_without_files(spec.clone())?;
+
+        for guard in kept_guards(service, &earlier, &self.displaced, store, specs) {
             self.release.add_note(format!(
                 "{} stays restricted, because a rollback never widens access; to change that, deploy",
                 guard.subject
             ));
             spec.labels_mut().insert(guard.key, guard.value);
         }
+        Ok(())
     }
 
     /// Returns the revision to which an undo returns the service `name`, which a rollback has just

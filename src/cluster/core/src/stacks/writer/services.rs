@@ -8,7 +8,6 @@ use crate::cluster::ClusterState;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::services::commands::ServiceValidator;
-use crate::services::guards::tightened_routes;
 use crate::stacks::history::History;
 use crate::stacks::plan::service_part;
 use crate::stacks::{Deployed, Refusal};
@@ -22,7 +21,7 @@ use peer_model::spec::{
     self, CanonicalSpec, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL, differences, parse_without_files,
 };
 use peer_model::stacks::{
-    BUILT_LABEL, Cause, Change, DEPLOY_STAMP_LABEL, Failure, SpecSource, StepState, Verb,
+    BUILT_LABEL, Cause, Change, DEPLOY_STAMP_LABEL, Failure, SpecSource, Step, StepState, Verb,
 };
 use peer_model::tasks::TaskPhase;
 use serde_json::json;
@@ -42,11 +41,22 @@ impl Writer<'_> {
     /// Writes the service of a pending step, after removing the services in its way.
     pub fn write_step(&mut self, position: usize) -> Result<(), Refusal> {
         let step = self.release.steps[position].clone();
+
+        let displaced = step.displaces.iter().filter_map(|it| self.own_service(it));
+        self.displaced = displaced.map(|deployed| deployed.spec.clone()).collect();
+        let written = self.displace_and_write(&step);
+        self.displaced.clear();
+
+        self.release.steps[position].state = written?;
+        Ok(())
+    }
+
+    fn displace_and_write(&mut self, step: &Step) -> Result<StepState, Refusal> {
         for name in &step.displaces {
             self.prune(name)?;
         }
 
-        self.release.steps[position].state = match step.source {
+        Ok(match step.source {
             SpecSource::Manifest(index) => {
                 let entry = &self.draft.manifest.services[index as usize];
                 self.write_entry(entry)
@@ -58,8 +68,7 @@ impl Writer<'_> {
                     .map_err(|error| Refusal::of_part(step.name.clone(), error))?;
                 self.step_after(restoration, &step.name)
             }
-        };
-        Ok(())
+        })
     }
 
     /// Returns false if the write of a pending step would leave its service as it is.
@@ -201,9 +210,7 @@ impl Writer<'_> {
                 return Ok(self.step_after(Restoration::Harmful(Harm::RepeatsWork), name));
             }
 
-            let ClusterState { store, specs, .. } = self.cluster();
-            let guards = tightened_routes(&parsed.routes, store, specs);
-            self.keep_guards(guards, &mut spec);
+            self.keep_guards(None, &mut spec)?;
         }
 
         self.mark(&mut spec, entry);

@@ -170,6 +170,80 @@ fn rollback_opens_no_path_that_was_refused() {
     }
 }
 
+/// Each pair has the services of two deploys. The second one restricts the route and the port.
+#[test]
+fn rollback_keeps_restrictions_that_a_rename_has_added_or_is_refused() {
+    let worker = |key| with_mounts(service(key, "app:1"), &[volume("shop_d", "/d")]);
+    let open = |key| {
+        let route = [("peer.route.r", "host=a.test,target=80,tls=off")];
+        with_labels(with_port(worker(key), 8080), &route)
+    };
+    let closed = |key, host: &str| {
+        let route = format!("host={host},target=80,tls=off,allow=10.1.0.0/16");
+        let port = ("peer.port.8080", "allow=10.1.0.0/16");
+        with_labels(open(key), &[("peer.route.r", &route), port])
+    };
+
+    for (before, after, is_accepted) in [
+        (vec![open("web")], vec![closed("site", "a.test")], true),
+        (vec![open("web")], vec![closed("site", "b.test")], true),
+        (vec![open("web")], vec![closed("web", "b.test")], true),
+        (
+            vec![worker("a"), open("web")],
+            vec![closed("site", "a.test")],
+            false,
+        ),
+    ] {
+        let mut fixture = Fixture::pruning();
+        fixture.engines.nodes[0].address = Some([10, 0, 0, 2].into());
+        fixture.deploy(&manifest(&before));
+        fixture.deploy(&manifest(&after));
+
+        let result = fixture.start_undo();
+        fixture.run(20);
+
+        assert_eq!(result.is_ok(), is_accepted, "{after:?}: {result:?}");
+        assert!(!fixture.is_open("/"), "{after:?}");
+        let spec = fixture.spec(if is_accepted { "web" } else { "site" });
+        assert!(spec.port_access(&spec.ports[0]).is_private(), "{after:?}");
+    }
+}
+
+#[test]
+fn volume_counts_as_a_copy_only_if_it_was_filled_after_the_stop() {
+    let stack = |key: &str, name: &str, replicas: u32| {
+        let mut db = with_mounts(service(key, "db:1"), &[volume(name, "/d")]);
+        db["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+        manifest(&[db])
+    };
+    let import = |fixture: &mut Fixture, name: &str| {
+        fixture.run(1);
+        let node = fixture.cluster.cores[0].cluster.me();
+        let request = Request::UpdateVolumes {
+            volumes: vec![(name.to_owned(), None)],
+            change: crate::io::VolumeChange::Bind(node),
+        };
+        fixture.cluster.request(0, request).unwrap();
+        fixture.run(1);
+    };
+
+    for key in ["db", "renamed"] {
+        let mut fixture = Fixture::pruning();
+        fixture.deploy(&stack("db", "shop_a", 1));
+        import(&mut fixture, "shop_early");
+        fixture.deploy(&stack("db", "shop_a", 0));
+        import(&mut fixture, "shop_b");
+
+        assert!(fixture.submit(&stack(key, "shop_early", 1)).is_err());
+        fixture.deploy(&stack(key, "shop_b", 1));
+
+        // The first volume lacks what the service has written since.
+        _ = fixture.start_undo();
+        fixture.run(20);
+        assert_eq!(fixture.spec(key).written_data()[0].name, "shop_b");
+    }
+}
+
 #[test]
 fn failed_deploy_keeps_the_restriction_of_its_port() {
     let mut fixture = Fixture::new();
