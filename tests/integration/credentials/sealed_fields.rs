@@ -41,7 +41,7 @@ async fn held_value_reaches_tasks_but_no_reader_and_no_disk() {
     company.admin("deploy").await;
     company.admin("env set PW=hunter2").await;
     company
-        .admin("service update --label-add a=b shop_web")
+        .admin("service update --label-rm com.peer.sealed --container-label-rm com.peer.sealed shop_web")
         .await;
 
     let spec = company.cli.demo.get(0, "/services/shop_web").await["Spec"].to_string();

@@ -19,6 +19,7 @@ pub fn samples() -> Vec<(Key, Value)> {
         files: vec!["compose.yaml".into()],
         since: wall(2),
         project: Default::default(),
+        mounts: Default::default(),
     };
 
     vec![

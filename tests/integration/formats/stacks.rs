@@ -217,6 +217,10 @@ pub fn extended_records(samples: &[(Key, Value)]) -> Vec<(&'static str, Record)>
                 leftover.project.remotes.insert("example.com/shop".into());
                 leftover.project.first_commits.insert("4f1c".into());
                 leftover.project.folder = "app/".into();
+                leftover.mounts.insert(peer_model::deletion::FormerMount {
+                    service: "shop_db".into(),
+                    target: "/data".into(),
+                });
                 "Leftover-with-project"
             }
             _ => continue,

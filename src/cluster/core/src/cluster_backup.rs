@@ -83,6 +83,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .filter(|leftover| matches!(leftover.data, Data::Volume(_)))
         .map(|leftover| BackupLeftover {
             project: leftover.project.clone(),
+            mounts: leftover.mounts.clone(),
             leftover: leftover.clone(),
         })
         .collect();

@@ -12,7 +12,7 @@
 use crate::alerts::Receiver;
 use crate::audit::Actor;
 use crate::backups::{BackupSuccess, Repository, Target};
-use crate::deletion::Leftover;
+use crate::deletion::{FormerMount, Leftover};
 use crate::https::edge::EdgeSettings;
 use crate::https::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
 use crate::ids::{ClusterId, NodeId};
@@ -27,7 +27,7 @@ use crate::time::WallTime;
 use crate::trust::grant::Grant;
 use peer_api_types::Project;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The definitions of one cluster. It has no tokens, votes or tasks, and only the keys in `tls`.
@@ -202,6 +202,8 @@ pub struct BackupLeftover {
     pub leftover: Leftover,
     /// Its [project](Leftover::project), which its own encoding lacks.
     pub project: Project,
+    /// Its [mounts](Leftover::mounts), likewise.
+    pub mounts: BTreeSet<FormerMount>,
 }
 
 /// One entry of a stack's history.

@@ -60,9 +60,21 @@ pub struct Leftover {
     pub since: WallTime,
     /// The project that has those files.
     ///
-    /// The record's [envelope](crate::wire::envelope) appends it as version 7, if it is known.
+    /// The record's [envelope](crate::wire::envelope) appends it and `mounts` as version 7.
     #[serde(skip)]
     pub project: Project,
+    /// Where the removed services have stored data in the volume.
+    #[serde(skip)]
+    pub mounts: BTreeSet<FormerMount>,
+}
+
+/// A mount of a removed service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FormerMount {
+    /// The service's name.
+    pub service: String,
+    /// The path in the container.
+    pub target: String,
 }
 
 impl Leftover {

@@ -81,6 +81,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     for saved in backup.leftovers {
         let mut leftover = saved.leftover;
         leftover.project = saved.project;
+        leftover.mounts = saved.mounts;
         let key = Key::Leftover(leftover.data.clone());
         values.push((key, Value::Leftover(Box::new(leftover))));
     }

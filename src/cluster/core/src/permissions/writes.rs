@@ -206,6 +206,7 @@ impl Territory {
                     files: Vec::new(),
                     since: now,
                     project: Project::default(),
+                    mounts: Default::default(),
                 };
                 claims.push(leftover.into_change());
             }

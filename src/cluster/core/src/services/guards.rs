@@ -17,6 +17,8 @@ pub struct KeptGuard {
     pub subject: String,
     pub key: String,
     pub value: String,
+    /// The container's port behind a route. To publish it would bypass the restriction.
+    pub route_target: Option<u16>,
 }
 
 impl KeptGuard {
@@ -25,6 +27,7 @@ impl KeptGuard {
             subject: format!("the route for {}", route.address()),
             key: route.label_key(),
             value: route.to_string(),
+            route_target: route.proxy().map(|proxy| proxy.target),
         }
     }
 }
@@ -52,6 +55,28 @@ pub fn kept_guards(
         guards.extend(tightened_ports(spec, earlier));
     }
     guards
+}
+
+/// Returns the addresses of those routes of `earlier` whose secret with users has another version now.
+pub fn routes_with_newer_users(
+    earlier: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> Vec<String> {
+    let mut addresses = Vec::new();
+
+    for route in &earlier.routes {
+        let in_force = specs.all_routes(store).map(|(_, route)| route);
+        let current = receiver_of(route, in_force).and_then(|it| it.rules.basic_auth.as_ref());
+
+        if let (Some(old), Some(new)) = (&route.rules.basic_auth, current)
+            && old != new
+            && split_suffix(old).0 == split_suffix(new).0
+        {
+            addresses.push(route.address().to_string());
+        }
+    }
+    addresses
 }
 
 /// Returns a restriction of one of the specs `before` that `spec` lacks at the same address or port.
@@ -203,6 +228,7 @@ fn tightened_ports(current: &ServiceSpec, earlier: &ServiceSpec) -> Vec<KeptGuar
                 subject: format!("port {number}"),
                 key: PortOptions::label_key(port.published, port.target),
                 value: label.to_string(),
+                route_target: None,
             });
         }
     }

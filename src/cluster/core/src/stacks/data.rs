@@ -14,14 +14,14 @@ use crate::images::commands::{SUBMISSION_GRACE, images_of};
 use crate::io::RequestError;
 use crate::query::Query;
 use peer_api_types::{DeletionPlan, PlannedVolume};
-use peer_model::deletion::{Data, Leftover};
+use peer_model::deletion::{Data, FormerMount, Leftover};
 use peer_model::ids::ServiceId;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::content::is_content_image;
 use peer_model::images::pushed::{PushedImage, normalize_name};
 use peer_model::record::Key;
 use peer_model::services::Service;
-use peer_model::spec::{OWNER_LABEL, ServiceSpec};
+use peer_model::spec::{OWNER_LABEL, ServiceSpec, Usage};
 use peer_model::stacks::{BUILT_LABEL, RELEASES_SINCE};
 use peer_model::time::WallTime;
 use peer_model::volumes::Bindings;
@@ -153,6 +153,7 @@ pub(super) fn leftovers(
     let files = release.map_or(&[][..], |release| &release.provenance.files);
 
     let project = project::of_stack(stack, cluster);
+    let mut mounts = storing_mounts(services);
 
     let mut changes = Changes::new();
     let external = &inventory.external - &inventory.directories;
@@ -161,6 +162,7 @@ pub(super) fn leftovers(
             let stack = stack.to_owned();
             changes.push(
                 Leftover {
+                    mounts: mounts.remove(&data).unwrap_or_default(),
                     data,
                     stack,
                     files: files.to_vec(),
@@ -177,6 +179,27 @@ pub(super) fn leftovers(
         }
     }
     changes
+}
+
+/// Returns the mounts through which `services` store data, by their volume.
+fn storing_mounts(services: &[Deployed<'_>]) -> BTreeMap<Data, BTreeSet<FormerMount>> {
+    let mut mounts: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+
+    for Deployed { spec, .. } in services {
+        for data in spec.written_data() {
+            if data.usage != Usage::Stores {
+                continue;
+            }
+
+            let mount = FormerMount {
+                service: spec.name.clone(),
+                target: data.target,
+            };
+            let volume = Data::Volume(data.name);
+            mounts.entry(volume).or_default().insert(mount);
+        }
+    }
+    mounts
 }
 
 /// Returns the latest volume that a removed service of the stack has left.

@@ -179,7 +179,13 @@ fn write_everything(writer: &mut Writer<'_>) -> Vec<Refusal> {
 
     let positions = 0..writer.release.steps.len();
     let results = positions.map(|position| writer.write_step(position));
-    results.filter_map(Result::err).take(MAX_REFUSALS).collect()
+    let mut refusals = Vec::from_iter(results.filter_map(Result::err).take(MAX_REFUSALS));
+
+    for name in writer.release.to_prune.clone() {
+        refusals.extend(writer.prune(&name).err().map(Refusal::from));
+    }
+    refusals.truncate(MAX_REFUSALS);
+    refusals
 }
 
 /// Sorts the steps of a release that returns services to their earlier revisions.

@@ -24,7 +24,7 @@ pub fn check_same(stack: &str, given: &Project, cluster: &ClusterState) -> Resul
     }
 
     Err(StackError::Refused(format!(
-        "stack {stack} belongs to the project {}, and not to {}: choose another `name` in the \
+        "stack {stack} belongs to another project, {}, and not to {}: choose another `name` in the \
          Compose file, or add --force if this project should take over the stack and its data",
         describe(&known),
         describe(given)
@@ -66,7 +66,10 @@ fn is_other(known: &Project, given: &Project) -> bool {
 fn describe(project: &Project) -> String {
     let repository = match (project.remotes.first(), project.first_commits.first()) {
         (Some(remote), _) => remote.clone(),
-        (None, commit) => format!("with the first commit {:.12}", commit.map_or("", |it| it)),
+        (None, commit) => format!(
+            "the one with the first commit {:.12}",
+            commit.map_or("", |it| it)
+        ),
     };
 
     match project.folder.as_str() {

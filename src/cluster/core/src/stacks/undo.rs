@@ -74,13 +74,17 @@ pub fn undo(
     let cause = Cause::Undo(undone.as_ref().map(|release| release.number));
     let mut accepted = Accepted::next(stack, id, cause, options, submitter, cluster, now.wall);
 
+    let unrestorable = targets.iter().find(|(_, it)| matches!(it, Target::NoSpec));
+    let unrestorable = unrestorable.map(|(name, _)| unrestorable_note(name));
+
     let has_target = add_steps(&mut accepted.release, targets);
     let has_other_effect = undone.as_ref().is_some_and(|release| {
         // Stopping a release is an effect, and so is a return to its earlier variables.
         release.is_active() || release.earlier_variables.is_some()
     });
     if !has_target && !has_other_effect {
-        return Err(StackError::OnlyAdded.into());
+        let error = unrestorable.map_or(StackError::OnlyAdded, StackError::Refused);
+        return Err(error.into());
     }
 
     if let Some(source) = source.filter(|_| accepted.release.restores_services()) {
@@ -270,10 +274,7 @@ fn add_steps(release: &mut Release, targets: Vec<(String, Target)>) -> bool {
                 release.steps.push(Step::new(name, source));
             }
             Target::Removal => release.to_prune.push(name),
-            Target::NoSpec => release.add_note(format!(
-                "the rollback does not restore the removed service {name}; to restore it, deploy \
-                 files that have it"
-            )),
+            Target::NoSpec => release.add_note(unrestorable_note(&name)),
             Target::AlreadyRolledBack => release.add_note(format!(
                 "service {name} was already rolled back: skipped; to go further back, pick a \
                  revision N from peer service history {name} and run: peer service rollback --to N \
@@ -286,4 +287,11 @@ fn add_steps(release: &mut Release, targets: Vec<(String, Target)>) -> bool {
         }
     }
     has_target
+}
+
+fn unrestorable_note(name: &str) -> String {
+    format!(
+        "the rollback does not restore the removed service {name}; to restore it, deploy files that \
+         have it"
+    )
 }

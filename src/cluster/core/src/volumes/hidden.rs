@@ -5,8 +5,9 @@
 //! it in one of three ways: by stopping the service and filling the new volume, by releasing the
 //! binding of the old one, or by declaring that the data does not matter.
 
-use super::spec_changes::MOUNTS_FIELD;
+use super::spec_changes::{MOUNTS_FIELD, earlier_specs};
 use crate::cluster::{SpecCache, StoreExt};
+use peer_model::deletion::{Data, FormerMount, Leftover};
 use peer_model::services::Service;
 use peer_model::spec::{Mode, MountedData, STATELESS_LABEL, ServiceSpec, SpecError, Usage};
 use peer_model::tasks::TaskStatus;
@@ -58,7 +59,56 @@ impl<'a> SpecChange<'a> {
             return Err(SpecError::new(MOUNTS_FIELD, self.describe(hidden)));
         }
 
+        if self.service.is_none() {
+            self.check_left_data()?;
+        }
         self.check_anonymous_volumes()
+    }
+
+    /// Fails if a new service has another volume at a path where a removed one of its name has left
+    /// data.
+    fn check_left_data(&self) -> Result<(), SpecError> {
+        for new in self.new.written_data() {
+            let mount = FormerMount {
+                service: self.new.name.clone(),
+                target: new.target.clone(),
+            };
+            let left = self
+                .store
+                .leftovers()
+                .filter(|it| it.mounts.contains(&mount));
+            let Some(Leftover {
+                data: Data::Volume(old),
+                since,
+                ..
+            }) = left.max_by_key(|it| it.since)
+            else {
+                continue;
+            };
+
+            let has_files = self.store.volume(old).is_some_and(|it| !it.is_unused);
+            if *old == new.name || !has_files || new.usage != Usage::Stores || new.is_remote {
+                continue;
+            }
+            if self
+                .store
+                .volume(&new.name)
+                .is_some_and(|copy| copy.since >= *since)
+            {
+                continue;
+            }
+
+            let reason = format!(
+                "the removed service {} had its data at {} in {}, and {new} would hide it: mount \
+                 that again, or {}",
+                mount.service,
+                mount.target,
+                argument(old),
+                copy_advice(old, &new.name, self.store)
+            );
+            return Err(SpecError::new(MOUNTS_FIELD, reason));
+        }
+        Ok(())
     }
 
     /// Returns the data in whose place the new spec has other data. A rollback may take back a mount,
@@ -110,7 +160,12 @@ impl<'a> SpecChange<'a> {
         };
 
         let data = old.data_at(path, self.store)?;
-        if data.usage != Usage::Stores {
+        let is_own = match data.usage {
+            Usage::Stores => true,
+            Usage::Reads => self.has_stored_in(&data),
+            Usage::Discards => false,
+        };
+        if !is_own {
             return None;
         }
 
@@ -121,6 +176,13 @@ impl<'a> SpecChange<'a> {
             None => bindings.any(|outer| is_inside(&data.name, &outer.name)),
         };
         has_files.then_some(data)
+    }
+
+    /// Returns true if a kept revision stores files in `data`, which the service now only reads.
+    fn has_stored_in(&self, data: &MountedData) -> bool {
+        let specs = earlier_specs(self.service, self.store, self.specs).into_iter();
+        let mut written = specs.flat_map(ServiceSpec::written_data);
+        written.any(|it| it.usage == Usage::Stores && it.name == data.name)
     }
 
     fn has_run(&self) -> bool {

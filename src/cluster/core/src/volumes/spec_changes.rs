@@ -37,7 +37,7 @@ pub fn check_data(
 }
 
 /// Returns the stored specs of a service.
-fn earlier_specs<'a>(
+pub(super) fn earlier_specs<'a>(
     service: Option<&Service>,
     store: &Store,
     specs: &'a SpecCache,

@@ -11,7 +11,7 @@ mod run;
 
 pub use builder::Builder;
 
-use super::folder::Project;
+use super::folder::{Project, mounts_of};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
@@ -101,7 +101,7 @@ pub async fn provide_images(
             push(&name, &image, is_quiet, client, console).await?
         };
         let reference = format!("{name}@{digest}");
-        label_bases(stack, &built_name, &jobs);
+        label_bases(stack, &built_name, &image, &jobs, client).await;
         pin(stack, &built_name, &reference, &image);
         stack.image_volumes.insert(reference, image.volumes());
         ids.insert(name, image.id);
@@ -196,7 +196,13 @@ async fn push(
 
 /// Records on the services of the image `name` which images its build reads. Another base may
 /// upgrade a service's data, so a rollback compares them.
-fn label_bases(stack: &mut Stack, name: &str, jobs: &[BuildJob]) {
+async fn label_bases(
+    stack: &mut Stack,
+    name: &str,
+    image: &LocalImage,
+    jobs: &[BuildJob],
+    client: &Client,
+) {
     let mut own = BTreeSet::from([name]);
     let mut bases = BTreeSet::new();
 
@@ -208,13 +214,42 @@ fn label_bases(stack: &mut Stack, name: &str, jobs: &[BuildJob]) {
         }
     }
 
-    let bases = Vec::from_iter(bases).join(",");
+    // A tag can move. That matters only on data, and a lookup takes time.
+    let mut users = stack.services.iter().filter(|it| it.spec.image() == name);
+    let has_mounts = users.any(|service| !mounts_of(&service.spec).is_empty());
+    let has_data = has_mounts || !image.volumes().is_empty();
+
+    let mut versions = Vec::new();
+    for base in bases {
+        let version = if has_data {
+            version_of(base, client).await
+        } else {
+            None
+        };
+        versions.push(version.map_or(base.to_owned(), |it| format!("{base}@{it}")));
+    }
+
+    let bases = versions.join(",");
     for service in &mut stack.services {
         if service.spec.image() == name {
             let labels = service.spec.labels_mut();
             labels.insert(BUILT_LABEL.to_owned(), bases.clone());
         }
     }
+}
+
+/// Identifies the image that a build gets under the name `base`. A builder takes the local engine's
+/// image if there is one, and otherwise the registry's.
+async fn version_of(base: &str, client: &Client) -> Option<String> {
+    if ImageRef::parse(base).digest.is_some() {
+        return None;
+    }
+    if let Ok(local) = LocalImage::find(base, &[]).await {
+        return Some(local.id);
+    }
+
+    let found = images::reference::request(base, None, client).await;
+    Some(found.ok()?.descriptor.digest)
 }
 
 /// Pins the users of the image `name` to `reference`, and its services to nodes of its platform.

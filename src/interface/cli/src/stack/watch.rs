@@ -343,7 +343,7 @@ impl<'a> ReleaseWatcher<'a> {
             let name = &service.name;
             match service.step {
                 ServiceStep::Unchanged if is_undo => notes.push(format!(
-                    "service {name} was already rolled back: skipped; to go further back, pick a \
+                    "service {name} has nothing to roll back: skipped; to go further back, pick a \
                      release N from peer stack history {stack} and run: peer stack rollback --to N \
                      {stack}"
                 )),

@@ -87,7 +87,7 @@ pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use sealed_fields::{
     ListedField, SEALED_LABEL, SealedField, SealedFields, Sealing, ciphertext_in, has_placeholder,
-    listed_fields, with_fields,
+    listed_fields, with_fields, with_kept_sealing,
 };
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
 pub use task::{

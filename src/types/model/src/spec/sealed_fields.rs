@@ -246,6 +246,27 @@ pub fn with_fields(spec_json: String, fields: Vec<ListedField>) -> String {
     })
 }
 
+/// Lists those fields of `new_json` as sealed that have the value of a sealed field of `old_json`.
+/// Docker's client replaces all labels, and would otherwise expose them.
+pub fn with_kept_sealing(old_json: &str, new_json: &str) -> String {
+    super::edit::edit(new_json, |spec| {
+        for old in listed_fields(old_json) {
+            if spec.pointer(&old.pointer) != Some(&old.value) {
+                continue;
+            }
+
+            let labels = if old.is_in_task() {
+                &mut spec["TaskTemplate"]["ContainerSpec"]["Labels"]
+            } else {
+                &mut spec["Labels"]
+            };
+            let mut fields = SealedField::parse_list(labels[SEALED_LABEL].as_str());
+            fields.insert(old.field);
+            labels[SEALED_LABEL] = json!(fields).to_string().into();
+        }
+    })
+}
+
 impl ContainerSpec {
     /// Returns true if a field of the task is sealed, apart from its environment.
     pub fn has_sealed_fields(&self) -> bool {

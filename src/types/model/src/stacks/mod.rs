@@ -23,7 +23,8 @@ pub const RELEASES_SINCE: u16 = 3;
 /// Service label with the time of the release that last changed it. It is no change itself.
 pub const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";
 /// Service label that marks its image as built by a deploy. Its value lists the images that the
-/// Dockerfile names, or is `true` if they are unknown. It is no change itself.
+/// Dockerfile names, with their versions if the service may have data. It is `true` if they are
+/// unknown. It is no change itself.
 pub const BUILT_LABEL: &str = "com.peer.stack.built";
 /// Label of a version of a secret or config that `peer secret update` or `peer config update` has
 /// created. A release does not return to an earlier version, unless its file has changed.

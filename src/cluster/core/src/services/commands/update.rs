@@ -21,7 +21,7 @@ use crate::ports::private::check_rollback_target;
 use crate::trust::sealing::open_spec;
 use crate::volumes::spec_changes::{check_data, release_disowned};
 use crate::volumes::standby;
-use crate::volumes::writers::check_writers;
+use crate::volumes::writers::{Companions, check_writers};
 use peer_model::ids::{PublicId, ServiceId};
 use peer_model::images::ImageRef;
 use peer_model::record::{Hlc, RevisionId};
@@ -32,6 +32,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl ServiceValidator<'_> {
+    /// Keeps the unchanged fields of `service` sealed. Only a release has the files, which show that
+    /// a value is no longer a secret.
+    fn keep_sealing(&self, service: &Service, spec_json: String) -> Result<String, RequestError> {
+        let current = self.store.revision(service.id, service.current);
+        let sealed = current.filter(|revision| spec::has_placeholder(&revision.spec_json));
+        let Some(revision) = sealed.filter(|_| self.companions == Companions::None) else {
+            return Ok(spec_json);
+        };
+
+        // An invalid spec cannot be edited.
+        spec::parse(&spec_json)?;
+        let old_json = open_spec(revision, self.keyring)?;
+        Ok(spec::with_kept_sealing(&old_json, &spec_json))
+    }
+
     /// Validates a service update. If `version` is given, the service must still have that version.
     /// `auth` are new registry credentials. `new_object` is a secret or config that the same write
     /// creates.
@@ -48,6 +63,7 @@ impl ServiceValidator<'_> {
         let mut service = self.find_unowned(id, version)?;
         let old_spec = self.specs.get(service.current).map(Arc::as_ref);
 
+        let spec_json = self.keep_sealing(&service, spec_json)?;
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_schedule_kept(old_spec, &spec)?;
         check_immutable_fields(&service, old_spec, &spec)?;

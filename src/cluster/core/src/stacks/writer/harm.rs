@@ -97,7 +97,7 @@ impl Harm {
 /// Returns true if the image of `new` may change files so that the image of `old` cannot read them.
 ///
 /// That is not expected of files that several tasks share, such as uploads. Nor is it expected of
-/// the user's own code, so two built images differ only if their Dockerfiles name other images.
+/// the user's own code, so two built images differ only if they have other base images.
 pub fn may_upgrade_data(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     if old.task.container.image == new.task.container.image || new.shares_volumes() {
         return false;

@@ -6,13 +6,13 @@ use super::services::{api_spec, canonical_json, open_revision, service_change};
 use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use crate::services::commands::ServiceValidator;
-use crate::services::guards::kept_guards;
-use peer_api_types::{ChangeAction, ServiceSpec};
+use crate::services::guards::{kept_guards, routes_with_newer_users};
+use peer_api_types::{ChangeAction, PortConfig, ServiceSpec};
 use peer_model::jobs::PreStartState;
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
-use peer_model::spec::parse_without_files;
+use peer_model::spec::{PortOptions, Protocol, PublishedPort, parse_without_files};
 use peer_model::stacks::{Failure, StepState, Verb};
 
 /// The result of an attempt to return a service to an earlier spec.
@@ -146,12 +146,32 @@ impl Writer<'_> {
         let ClusterState { store, specs, .. } = self.cluster();
         let earlier = parse_without_files(spec.clone())?;
 
-        for guard in kept_guards(service, &earlier, &self.displaced, store, specs) {
+        let guards = kept_guards(service, &earlier, &self.displaced, store, specs);
+        let newer_users = routes_with_newer_users(&earlier, store, specs);
+
+        for address in newer_users {
+            let note = format!("the route for {address} keeps its current users and passwords");
+            self.release.add_note(note);
+        }
+
+        let targets = Vec::from_iter(guards.iter().filter_map(|guard| guard.route_target));
+        for guard in guards {
             self.release.add_note(format!(
                 "{} stays restricted, because a rollback never widens access; to change that, deploy",
                 guard.subject
             ));
             spec.labels_mut().insert(guard.key, guard.value);
+        }
+
+        for port in &earlier.ports {
+            if port.protocol == Protocol::Tcp && targets.contains(&port.target) {
+                self.release.add_note(format!(
+                    "the container's port {} of {} stays unpublished, because it would bypass the \
+                     rules of its route",
+                    port.target, earlier.name
+                ));
+                unpublish(port, spec);
+            }
         }
         Ok(())
     }
@@ -195,5 +215,19 @@ impl Writer<'_> {
             }
         }
         Ok(None)
+    }
+}
+
+/// Removes a TCP port from `spec`, with its label.
+fn unpublish(port: &PublishedPort, spec: &mut ServiceSpec) {
+    let key = PortOptions::label_key(port.published, port.target);
+    spec.labels_mut().remove(&key);
+
+    let is_same = |other: &PortConfig| {
+        let is_tcp = matches!(other.protocol, None | Some(peer_api_types::Protocol::Tcp));
+        is_tcp && other.target() == port.target
+    };
+    if let Some(ports) = spec.endpoint_spec.as_mut().and_then(|it| it.ports.as_mut()) {
+        ports.retain(|other| !is_same(other));
     }
 }

@@ -94,6 +94,30 @@ fn change_of_mounts_is_accepted_only_if_each_path_keeps_its_files() {
 }
 
 #[test]
+fn other_volume_is_refused_also_after_a_read_only_mount_or_a_removal() {
+    for mount in [volume("shop_a", "/d"), directory("/srv/a", "/d")] {
+        let mut read_only = mount.clone();
+        read_only["ReadOnly"] = json!(true);
+        let mounts = [mount];
+
+        for is_removed in [false, true] {
+            let mut fixture = Fixture::new();
+            fixture.deploy(&database("db:1", &mounts));
+            if is_removed {
+                let removal = StackAction::Remove { with_data: false };
+                fixture.send(removal).unwrap();
+            } else {
+                fixture.deploy(&database("db:1", &[read_only.clone()]));
+            }
+
+            let error = fixture.submit(&database("db:1", &[volume("shop_b", "/d")]));
+            assert!(error.unwrap_err().to_string().contains("would hide it"));
+            fixture.deploy(&database("db:1", &mounts));
+        }
+    }
+}
+
+#[test]
 fn volume_moves_to_another_path_in_two_deploys() {
     let mut fixture = Fixture::new();
     let old = volume("shop_a", "/d");

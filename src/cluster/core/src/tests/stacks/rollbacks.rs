@@ -245,6 +245,22 @@ fn volume_counts_as_a_copy_only_if_it_was_filled_after_the_stop() {
 }
 
 #[test]
+fn rollback_leaves_out_a_port_that_would_bypass_a_kept_rule() {
+    let mut fixture = Fixture::new();
+    fixture.engines.nodes[0].address = Some([10, 0, 0, 2].into());
+    let web = |image, route| with_labels(service("web", image), &[("peer.route.r", route)]);
+    let open = "host=a.test,target=80,tls=off";
+    let closed = "host=a.test,target=80,tls=off,allow=10.1.0.0/16";
+    fixture.deploy(&manifest(&[with_port(web("web:1", open), 8080)]));
+    fixture.deploy(&manifest(&[web("web:2", closed)]));
+
+    fixture.undo();
+
+    assert_eq!(fixture.image("web"), "web:1");
+    assert!(!fixture.is_open("/") && fixture.spec("web").ports.is_empty());
+}
+
+#[test]
 fn failed_deploy_keeps_the_restriction_of_its_port() {
     let mut fixture = Fixture::new();
     let web = |image| with_port(service("web", image), 8080);

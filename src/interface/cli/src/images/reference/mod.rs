@@ -220,7 +220,8 @@ impl Lookup {
     }
 }
 
-async fn request(
+/// Looks `image` up in its registry, through the agent.
+pub async fn request(
     image: &str,
     auth: Option<&str>,
     client: &Client,

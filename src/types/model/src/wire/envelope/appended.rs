@@ -56,10 +56,14 @@ impl Value {
                     bytes: codec::encode_nested(&entry.stack),
                 })
             }
-            Value::Leftover(leftover) if leftover.project != Project::default() => Some(RawValue {
-                version: Feature::LATEST.since,
-                bytes: codec::encode_nested(&leftover.project),
-            }),
+            Value::Leftover(leftover)
+                if leftover.project != Project::default() || !leftover.mounts.is_empty() =>
+            {
+                Some(RawValue {
+                    version: Feature::LATEST.since,
+                    bytes: codec::encode_nested(&(&leftover.project, &leftover.mounts)),
+                })
+            }
             _ => None,
         }
     }
@@ -110,7 +114,9 @@ impl Value {
                 (GRANTS_SINCE, rest)
             }
             Value::Leftover(leftover) => {
-                let rest = read_appended(&extension.bytes, &mut leftover.project);
+                let mut fields: (Project, BTreeSet<_>) = Default::default();
+                let rest = read_appended(&extension.bytes, &mut fields);
+                (leftover.project, leftover.mounts) = fields;
                 (Feature::LATEST.since, rest)
             }
             _ => return Some(extension),
