@@ -235,7 +235,7 @@ async fn stack_rollback_after_failed_hook_keeps_release_before_it() {
 
     let output = cli.try_run(0, "stack rollback st").await;
     assert!(
-        output.stderr.contains("st_web was already rolled back"),
+        output.stderr.contains("st_web has nothing to roll back"),
         "{output:?}"
     );
     assert_eq!(output.expect_success(), "");

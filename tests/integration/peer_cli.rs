@@ -352,7 +352,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     } = cli.try_run(1, "stack rollback -q st").await;
     assert_eq!((code, stdout.as_str()), (Some(0), ""));
     assert!(
-        stderr.contains("service st_web was already rolled back: skipped; "),
+        stderr.contains("service st_web has nothing to roll back: skipped; "),
         "{stderr}"
     );
     assert_eq!(

@@ -181,7 +181,7 @@ async fn stack_rollback_after_automatic_rollback_keeps_earlier_deploy() {
     let output = cli.try_run(0, "stack rollback st").await;
 
     assert!(output.success(), "{output:?}");
-    assert!(output.text().contains("st_web was already rolled back"));
+    assert!(output.text().contains("st_web has nothing to roll back"));
     assert_eq!(
         cli.demo.running_images("st_api", 1).await,
         ["demo/greeter:2"]

@@ -276,7 +276,7 @@ fn add_steps(release: &mut Release, targets: Vec<(String, Target)>) -> bool {
             Target::Removal => release.to_prune.push(name),
             Target::NoSpec => release.add_note(unrestorable_note(&name)),
             Target::AlreadyRolledBack => release.add_note(format!(
-                "service {name} was already rolled back: skipped; to go further back, pick a \
+                "service {name} has nothing to roll back: skipped; to go further back, pick a \
                  revision N from peer service history {name} and run: peer service rollback --to N \
                  {name}"
             )),
