@@ -175,11 +175,11 @@ fn rollback_opens_no_path_that_was_refused() {
 fn rollback_keeps_restrictions_that_a_rename_has_added_or_is_refused() {
     let worker = |key| with_mounts(service(key, "app:1"), &[volume("shop_d", "/d")]);
     let open = |key| {
-        let route = [("peer.route.r", "host=a.test,target=80,tls=off")];
+        let route = [("peer.route.r", "host=a.test,target=81,tls=off")];
         with_labels(with_port(worker(key), 8080), &route)
     };
     let closed = |key, host: &str| {
-        let route = format!("host={host},target=80,tls=off,allow=10.1.0.0/16");
+        let route = format!("host={host},target=81,tls=off,allow=10.1.0.0/16");
         let port = ("peer.port.8080", "allow=10.1.0.0/16");
         with_labels(open(key), &[("peer.route.r", &route), port])
     };
