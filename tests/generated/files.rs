@@ -18,6 +18,8 @@ pub const DEFAULT_VALUE: &str = "not-set";
 pub const GUARD: &str = "allow=192.0.2.0/24";
 /// The directory below each mount in which a task also writes. Git ignores it.
 pub const SUBDIRECTORY: &str = "state";
+/// The text of a marker in the project. A blank file would only keep its folder, like `.gitkeep`.
+const LOCAL_TEXT: &str = "local\n";
 
 /// The content of each file, by its path in the project.
 pub type Files = BTreeMap<String, String>;
@@ -109,7 +111,7 @@ fn add_sources<B: Backend>(project: &Project, files: &mut Files) {
     files.insert(".dockerignore".to_owned(), unbuilt);
     files.insert("notes".to_owned(), project.private_note.clone());
     files.insert("version".to_owned(), project.version.to_string());
-    files.insert(local_marker(), String::new());
+    files.insert(local_marker(), LOCAL_TEXT.to_owned());
 
     for mount in project.services.iter().flat_map(|service| &service.mounts) {
         let folder = match mount.source.kind {
@@ -118,7 +120,7 @@ fn add_sources<B: Backend>(project: &Project, files: &mut Files) {
             _ => continue,
         };
         let path = format!("{folder}{}/{}", mount.source.number, local_marker());
-        files.insert(path, String::new());
+        files.insert(path, LOCAL_TEXT.to_owned());
     }
 }
 

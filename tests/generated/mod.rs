@@ -8,7 +8,7 @@
 //!
 //! # Terms
 //!
-//! - **Marker**: an empty file with a unique name, which a task has written below a mount.
+//! - **Marker**: a file with a unique name, which a task has written below a mount.
 //! - **Secret value**: a unique text that belongs to one stack, such as the value of a variable.
 //! - **Accepted**: the step's command has exited with 0. Otherwise, the step has **failed** if the
 //!   cluster began to carry it out, and was **refused** if not.
