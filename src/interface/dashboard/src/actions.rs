@@ -285,7 +285,7 @@ async fn find_revision(
     }
 }
 
-/// Describes the tasks that a drain leaves on `node`. Fails if it would stop a server for good.
+/// Describes the tasks that a drain leaves on `node`. Fails if it would end a service.
 async fn remaining_tasks(
     dashboard: &DashboardState,
     node: NodeId,

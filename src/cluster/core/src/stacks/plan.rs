@@ -136,6 +136,8 @@ fn try_release(
     refusals.extend(checks::check_guards(writer.release, &restricted, writer.cluster()).err());
 
     let details = writer.into_plan();
+    let is_left = |name: &String| finished.to_prune.contains(name);
+    plan.changes.retain(|change| !is_left(&change.name));
     plan.changes.splice(..0, details.changes);
     plan.warnings.extend(details.warnings);
     plan.refusals = refusals;
@@ -182,7 +184,15 @@ fn write_everything(writer: &mut Writer<'_>) -> Vec<Refusal> {
     let mut refusals = Vec::from_iter(results.filter_map(Result::err).take(MAX_REFUSALS));
 
     for name in writer.release.to_prune.clone() {
-        refusals.extend(writer.prune(&name).err().map(Refusal::from));
+        // A release with a failure, such as a service that a rollback leaves, prunes nothing.
+        if writer.release.failures.is_empty() {
+            refusals.extend(writer.prune(&name).err().map(Refusal::from));
+        } else {
+            writer.release.add_note(format!(
+                "the rollback leaves service {name} running, because a service that it leaves may \
+                 need it; to remove it: peer service rm {name}"
+            ));
+        }
     }
     refusals.truncate(MAX_REFUSALS);
     refusals

@@ -73,7 +73,7 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
     response::ok(&render::nodes::node(node, &snapshot.cluster.trust_root))
 }
 
-/// Handles `POST /nodes/ID/update`. With the parameter `force`, a drain may stop a server for good.
+/// Handles `POST /nodes/ID/update`. With the parameter `force`, it skips the check of a drain.
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let spec: UpdateBody = request::json(&call.body)?;

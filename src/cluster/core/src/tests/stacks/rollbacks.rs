@@ -118,6 +118,21 @@ fn new_image_on_data_is_left_only_if_it_may_have_upgraded_that() {
     }
 }
 
+#[test]
+fn rollback_that_leaves_a_database_names_the_added_services_that_stay() {
+    let mut fixture = Fixture::pruning();
+    let db = |image| with_mounts(service("db", image), &[volume("shop_d", "/d")]);
+    fixture.deploy(&manifest(&[db("db:1")]));
+    fixture.deploy(&manifest(&[db("db:2"), service("added", "app:1")]));
+
+    let number = fixture.start_undo().unwrap();
+
+    let notes = fixture.status(number).notes.join("\n");
+    assert!(notes.contains("leaves service shop_added"), "{notes}");
+    fixture.run(10);
+    assert_eq!(fixture.service_names(), ["shop_added", "shop_db"]);
+}
+
 /// Each layout has the routes of the services `a` and `b`.
 #[test]
 fn rollback_opens_no_path_that_was_refused() {
