@@ -233,7 +233,14 @@ impl<'a, B: Backend> Sequence<'a, B> {
         let folder = self.folder();
 
         for path in self.files.keys().filter(|path| !files.contains_key(*path)) {
-            std::fs::remove_file(folder.join(path)).unwrap();
+            let path = folder.join(path);
+            std::fs::remove_file(&path).unwrap();
+
+            // An empty folder would be a part of a built image.
+            let parent = path.parent().unwrap();
+            if parent.read_dir().unwrap().next().is_none() {
+                std::fs::remove_dir(parent).unwrap();
+            }
         }
         for (path, content) in &files {
             if self.files.get(path) == Some(content) {
