@@ -64,7 +64,7 @@ pub fn refusal(snapshot: &Snapshot, node: NodeId) -> Option<String> {
     }
 
     let mut planned = plan(snapshot, node).into_iter();
-    let DrainedTasks { service, .. } = planned.find(DrainedTasks::stop_for_good)?;
+    let DrainedTasks { service, .. } = planned.find(DrainedTasks::stop_permanently)?;
     Some(format!(
         "the drain would stop {service}, whose restart policy allows no replacement: run `peer \
          service update --restart-condition on-failure {service}` first, or use `peer node update \

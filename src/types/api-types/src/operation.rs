@@ -122,7 +122,7 @@ pub struct DrainedTasks {
 
 impl DrainedTasks {
     /// Returns true if the drain stops the tasks, and they do not run again after it.
-    pub fn stop_for_good(&self) -> bool {
+    pub fn stop_permanently(&self) -> bool {
         self.effect == DrainEffect::Stops && self.never_restart
     }
 }

@@ -52,7 +52,7 @@ fn document(bytes: &[u8]) -> serde_json::Result<Vec<u8>> {
     // A list is parsed one element at a time, because a parsed value is many times larger.
     let redacted: Vec<_> = items
         .into_iter()
-        .map(|item| redact_raw(item))
+        .map(redact_raw)
         .collect::<Result<_, _>>()?;
     serde_json::to_vec(&redacted)
 }

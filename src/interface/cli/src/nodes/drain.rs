@@ -51,7 +51,7 @@ pub fn check_can_finish(
 ) -> Result<(), CliError> {
     let is_obstacle = |tasks: &&DrainedTasks| match tasks.effect {
         DrainEffect::HasStandby | DrainEffect::HasVolume => !moves_volumes,
-        _ => tasks.effect.blocks_drain() || tasks.stop_for_good(),
+        _ => tasks.effect.blocks_drain() || tasks.stop_permanently(),
     };
     let obstacles = Vec::from_iter(plan.iter().filter(is_obstacle));
     if obstacles.is_empty() {

@@ -27,7 +27,7 @@ pub fn event_stream(response: Response) -> Response {
         let complete = std::mem::replace(&mut pending, rest);
 
         let lines = complete.split_inclusive(|byte| *byte == b'\n');
-        Bytes::from_iter(lines.flat_map(|line| redact_line(line)))
+        Bytes::from_iter(lines.flat_map(redact_line))
     });
     Response::from_parts(parts, Body::from_stream(chunks))
 }
