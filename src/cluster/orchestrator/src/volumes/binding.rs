@@ -11,7 +11,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::VolumeClaim;
 use peer_model::tasks::{DesiredState, Task, TaskPhase};
 use peer_model::time::WallTime;
-use peer_model::volumes::names::is_derived;
+use peer_model::volumes::names::{anonymous_volume, is_anonymous_volume, is_derived};
 use peer_model::volumes::{DERIVED_VOLUMES_SINCE, VolumeBinding};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -142,10 +142,27 @@ impl ServiceReconciler<'_> {
 
         // Record that the volume has been used. From then on, its node reports the volume if it is
         // missing, even if the node has lost its own record of it.
-        let is_running = self.phase(task.id) == TaskPhase::Running;
-        if binding.is_unused && is_running && self.can_check_data(binding) {
+        if binding.is_unused && self.runs_on(task, &binding.name) && self.can_check_data(binding) {
             self.volumes.edit(binding).is_unused = false;
         }
+    }
+
+    /// Returns whether `task` runs with a `volume` that it claims. It also claims the anonymous volume
+    /// of an image whose task was rejected, but does not mount that.
+    fn runs_on(&self, task: &Task, volume: &str) -> bool {
+        if self.phase(task.id) != TaskPhase::Running {
+            return false;
+        }
+        if !is_anonymous_volume(volume) {
+            return true;
+        }
+
+        let status = self.tasks.status(task.id);
+        let Some((status, spec)) = status.zip(self.specs.get(&task.revision)) else {
+            return false;
+        };
+        let mut paths = status.anonymous_volumes.iter();
+        paths.any(|path| anonymous_volume(&spec.name, path) == volume)
     }
 
     /// Returns whether the agent of the volume's node can find the volume. An older agent would

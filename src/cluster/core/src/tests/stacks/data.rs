@@ -169,6 +169,14 @@ fn new_volume_of_an_image_inside_data_fails_the_update() {
         assert_eq!(fixture.image("db"), "db:1");
         assert!(fixture.anonymous_paths().is_empty());
     }
+
+    // The volume of the rejected task has no data, so no later task takes it over.
+    fixture.deploy(&database("db:3", &mounts));
+    let removal = StackAction::Remove { with_data: false };
+    fixture.send(removal).unwrap();
+    fixture.run(10);
+    fixture.deploy(&database("db:3", &mounts));
+    assert!(fixture.anonymous_paths().is_empty());
 }
 
 #[test]
