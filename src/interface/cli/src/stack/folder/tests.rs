@@ -364,7 +364,8 @@ async fn mounts_of_an_environment_have_only_its_own_files() {
 #[tokio::test]
 async fn image_of_an_environment_gets_no_file_of_another() {
     let mut folder = Folder::new(&ENVIRONMENTS);
-    assert_eq!(folder.build().await, "");
+    let error = folder.build().await;
+    assert!(error.contains("in .env.qa, conf/live;"), "{error}");
 
     folder.environment = Some("staging");
     let error = folder.build().await;
