@@ -382,7 +382,8 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     cluster.run(
         1,
         &format!(
-            "peer service create -d --name other --replicas 0 --mount src=shop_db,dst=/d {}",
+            "peer service create -d --name other --replicas 0 --mount src=shop_db,dst=/d \
+             --label peer.volume.owner=shop {}",
             image("1")
         ),
     );

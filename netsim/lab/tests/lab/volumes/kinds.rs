@@ -14,6 +14,8 @@ struct Notes<'a> {
     stack: &'static str,
     /// The service's keys, except for its environment.
     keys: String,
+    /// The entries of the service's labels.
+    labels: &'static str,
     file: &'static str,
     deploys: usize,
     written: Vec<String>,
@@ -25,6 +27,7 @@ impl<'a> Notes<'a> {
             cluster,
             stack,
             keys,
+            labels: "",
             file: "/data/notes",
             deploys: 0,
             written: Vec::new(),
@@ -58,8 +61,9 @@ impl<'a> Notes<'a> {
 
         let compose = format!(
             "services: {{db: {{{}, environment: [DEPLOY={}], stop_grace_period: 1s, \
-             deploy: {{restart_policy: {{delay: 500ms}}, update_config: {{monitor: 500ms}}}}}}}}",
-            self.keys, self.deploys
+             deploy: {{labels: {{{}}}, restart_policy: {{delay: 500ms}}, \
+             update_config: {{monitor: 500ms}}}}}}}}",
+            self.keys, self.deploys, self.labels
         );
         std::fs::write(folder.join("compose.yaml"), compose).unwrap();
 
@@ -265,6 +269,7 @@ fn directory_inside_that_of_another_service_stays_with_it() {
     let cluster = Cluster::own(3);
     let mut outer = Notes::with_mount(&cluster, "outer", "/srv/media:/media");
     outer.file = "/media/films/notes";
+    outer.labels = "peer.volume.owner: inner";
     let mut inner = Notes::with_mount(&cluster, "inner", "/srv/media/films:/data");
 
     set_availability(&cluster, &[1, 3], "pause");
