@@ -276,7 +276,7 @@ fn schedule_accounts_for_each_instant_once_while_leaders_are_killed() {
     let executions = cluster.lab.config.dir.join("executions");
     std::fs::write(&executions, "").unwrap();
     let create = format!(
-        "peer service create --name tick --mode replicated-job \
+        "peer service create --name tick --mode replicated-job --label peer.stateless=true \
          --schedule '*/{INTERVAL_SECS} * * * * *' --mount type=bind,source={},target=/executions \
          {} sh -c 'date >>/executions'",
         executions.display(),
