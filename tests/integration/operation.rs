@@ -265,7 +265,12 @@ async fn drain_with_wait_fails_if_the_replacement_keeps_crashing() {
     let drain = "node update --availability drain --wait --timeout 8s node1";
     cli.try_run(0, drain).await.expect_error("timed out");
 
-    // The node is empty by now, but the drain has still not succeeded.
+    // The node is empty by now, and its task has left the history. The drain has still not succeeded.
+    for _ in 0..=peer_model::limits::DEFAULT_TASK_HISTORY {
+        cli.run(0, "service update -d --force web").await;
+    }
+    cli.wait_for_output(0, "service ps web", |text| !text.contains("node1"))
+        .await;
     cli.try_run(0, drain).await.expect_error("web");
     cli.demo.shutdown().await;
 }

@@ -6,10 +6,9 @@ use crate::client::{ApiResult, Client, POLL_INTERVAL, node_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::ssh::printable_line;
-use crate::stack::with_filter;
 use peer_api_types::{
     Availability, ClusterStatus, ConditionKind, DrainEffect, DrainedTasks, Node, Service,
-    ServiceState, Severity, Subject, Task,
+    ServiceState, Severity, Subject,
 };
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -27,18 +26,19 @@ pub async fn plan(node: &str, client: &Client) -> ApiResult<Vec<DrainedTasks>> {
         .await
 }
 
-/// Returns the services whose tasks have already left a drained node. A repeated wait includes
-/// them, because an earlier one may have failed while their replacements did not run.
-pub async fn already_moved(node: &str, client: &Client) -> ApiResult<Vec<DrainedTasks>> {
-    let tasks: Vec<Task> = client.get(&with_filter("/tasks", "node", node)).await?;
-    let ids = BTreeSet::from_iter(tasks.into_iter().map(|task| task.service_id));
-
+/// Returns the services whose tasks may have left a drained node. A repeated wait includes them,
+/// because an earlier one may have failed while their replacements did not run.
+///
+/// These are all services, because a replacement that keeps failing pushes the node's old task out
+/// of the history.
+pub async fn already_moved(client: &Client) -> ApiResult<Vec<DrainedTasks>> {
     let services: Vec<Service> = client.get("/services").await?;
-    let moved = services.iter().filter(|service| ids.contains(&service.id));
-    Ok(Vec::from_iter(moved.map(|service| DrainedTasks {
-        service: service.name().to_owned(),
-        effect: DrainEffect::Moves,
-        ..DrainedTasks::default()
+    Ok(Vec::from_iter(services.iter().map(|service| {
+        DrainedTasks {
+            service: service.name().to_owned(),
+            effect: DrainEffect::Moves,
+            ..DrainedTasks::default()
+        }
     })))
 }
 

@@ -151,7 +151,7 @@ async fn drain_completely(
         checked.map_err(|error| with_force_hint(error, name))?;
     }
     if args.wait && node.spec.availability == Availability::Drain {
-        plan.extend(drain::already_moved(&node.id, client).await?);
+        plan.extend(drain::already_moved(client).await?);
     }
 
     // Moving first keeps each task running until its own volume is copied.
