@@ -248,7 +248,7 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     db.deploy("A=3", "");
     db.check_and_insert(2, "a redeploy");
 
-    db.deploy("A=3", "driver_opts: {type: none, o: bind, device: /tmp}");
+    db.deploy("A=3", "driver_opts: {size: 1G}");
     cluster.wait_until(1, "changed options are reported", || {
         let expected = format!("volume {VOLUME} already exists on node2 with other options");
         cluster

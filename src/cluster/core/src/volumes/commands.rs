@@ -197,13 +197,14 @@ fn bind(
     let old = cluster.store.volume(&name);
     let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
     let new_series = Vec::from_iter(old.and_then(|old| new_series(old, cluster, now)));
+    let moved = old.filter(|old| old.hold.is_some_and(|it| it.purpose == HoldPurpose::Move));
     let binding = VolumeBinding {
         name,
         separate,
         node,
         hold: None,
         is_unused: false,
-        since: now,
+        since: moved.map_or(now, VolumeBinding::since_after_move),
         replication: None,
     };
     Ok(write_binding(binding, None).with(new_series, Vec::new()))

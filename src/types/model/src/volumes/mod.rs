@@ -50,8 +50,9 @@ pub struct VolumeBinding {
     /// True if the leader bound the volume for a task, and has not seen a task run on it. The
     /// volume may then not exist yet. An operator binds only data that exists.
     pub is_unused: bool,
-    /// When the volume was bound. A hold does not change it. The node remembers which of its
-    /// engine's volumes it first saw under this value, and accepts no other.
+    /// When the volume got its data. A hold does not change it, and a move only
+    /// [advances](Self::since_after_move) it. The node remembers which of its engine's volumes it
+    /// first saw under this value, and accepts no other.
     pub since: WallTime,
     /// The services that have other data under this name: their constraints keep them apart from
     /// this volume's writer, or they already ran elsewhere. The binding does not apply to them.
@@ -68,6 +69,12 @@ impl VolumeBinding {
     pub fn stopping_hold(&self) -> Option<VolumeHold> {
         self.hold
             .filter(|hold| hold.purpose != HoldPurpose::PreCopy)
+    }
+
+    /// Returns the value of `since` for the same data on another node. It must differ from each
+    /// earlier value, but must not make outdated files look like a new copy.
+    pub fn since_after_move(&self) -> WallTime {
+        WallTime(self.since.0 + 1)
     }
 
     /// Returns whether a mount of this name in `service` refers to the bound volume.

@@ -160,7 +160,7 @@ fn hand_over(
             node,
             hold: None,
             is_unused: false,
-            since: context.now.wall,
+            since: binding.since_after_move(),
             replication,
             ..binding.clone()
         }));
