@@ -11,7 +11,7 @@ use crate::cluster::SpecCache;
 use crate::io::RequestError;
 use peer_model::deletion::Data;
 use peer_model::ids::NodeId;
-use peer_model::spec::{Location, MountedData, OWNER_LABEL, ServiceSpec, Usage};
+use peer_model::spec::{Location, Mount, MountKind, MountedData, OWNER_LABEL, ServiceSpec, Usage};
 use peer_scheduler::{NodeInfo, are_kept_apart};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,7 @@ impl<'a> Owners<'a> {
         let mut claims = self.left_claims_on(spec, data);
         let mut writers = Vec::new();
 
-        for other in self.stored_specs() {
+        for other in self.stored_specs().filter(|it| may_share_data(spec, it)) {
             let Some(stack) = other.stack() else { continue };
 
             for stored in other.written_data() {
@@ -145,6 +145,28 @@ impl<'a> Owners<'a> {
             .filter_map(move |revision| Some(specs.get(revision.id)?.as_ref()))
             .filter(|spec| !spec.task.container.mounts.is_empty())
     }
+}
+
+/// Returns false if the services certainly mount no common data. Each written service is compared
+/// with all others, so this spares a large stack nearly all of the exact comparisons.
+pub fn may_share_data(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    let others = &second.task.container.mounts;
+
+    let mut mounts = first.task.container.mounts.iter();
+    mounts.any(|own| {
+        others.iter().any(|other| {
+            own.source == other.source || !is_only_its_name(own) || !is_only_its_name(other)
+        })
+    })
+}
+
+/// Returns true for a volume whose data no other source can name.
+fn is_only_its_name(mount: &Mount) -> bool {
+    let options = mount.options.get("VolumeOptions");
+    let has_driver = options.is_some_and(|options| options.get("DriverConfig").is_some());
+
+    let name = mount.source.as_deref().filter(|name| !name.contains("{{"));
+    mount.kind == MountKind::Volume && name.is_some() && !has_driver
 }
 
 /// Returns true if the specs agree in all that decides whether they may write to some data.

@@ -11,7 +11,7 @@
 //! A volume is *bound* if a record names the node that has its data. A service *claims* the volumes
 //! that it mounts. Two services are *kept apart* if their placement rules allow no common node.
 
-use super::owners::{Owners, is_guest_of};
+use super::owners::{Owners, is_guest_of, may_share_data};
 use super::spec_changes::MOUNTS_FIELD;
 use crate::io::RequestError;
 use peer_model::ids::NodeId;
@@ -51,7 +51,7 @@ pub fn check_writers(
         let Some(other) = owners.specs.get(service.current) else {
             continue;
         };
-        if service.name == new.name {
+        if service.name == new.name || !may_share_data(new, other) {
             continue;
         }
 
