@@ -20,6 +20,7 @@ pub fn samples() -> Vec<(Key, Value)> {
         since: wall(2),
         project: Default::default(),
         mounts: Default::default(),
+        is_external: false,
     };
 
     vec![

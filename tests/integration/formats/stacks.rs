@@ -86,6 +86,7 @@ fn release() -> Release {
         steps: vec![step],
         to_prune: vec!["shop_old".into()],
         interrupted: Default::default(),
+        images_from: None,
         changes: vec![Change {
             verb: Verb::Update,
             kind: Some(ObjectKind::Secret),
@@ -211,6 +212,10 @@ pub fn extended_records(samples: &[(Key, Value)]) -> Vec<(&'static str, Record)>
         let name = match &mut value {
             Value::Release(release) => {
                 release.interrupted.insert("shop_db".into());
+                release.images_from = Some(peer_api_types::ImageOrigin {
+                    stack: "shop-staging".into(),
+                    release: 4,
+                });
                 "Release-with-interrupted-service"
             }
             Value::Leftover(leftover) => {

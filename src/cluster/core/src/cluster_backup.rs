@@ -14,6 +14,7 @@ mod services;
 pub use restore::{InvalidBackup, restored_values};
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::images::commands::images_in_use;
 use crate::io::RequestError;
 use nodes::capture_nodes;
 use peer_model::cluster_backup::{Backup, BackupIngress, BackupLeftover, BackupObject, BackupTls};
@@ -77,16 +78,22 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .filter_map(|status| Some((status.target.clone(), status.success.clone()?)))
         .collect();
 
-    // A restored cluster has none of the pushed images.
+    // A restored cluster has only the pushed images that are in use.
     let leftovers = store
         .leftovers()
         .filter(|leftover| matches!(leftover.data, Data::Volume(_)))
         .map(|leftover| BackupLeftover {
             project: leftover.project.clone(),
             mounts: leftover.mounts.clone(),
+            is_external: leftover.is_external,
             leftover: leftover.clone(),
         })
         .collect();
+
+    let in_use = images_in_use(cluster);
+    let images = store
+        .pushed_images()
+        .filter(|it| in_use.contains_key(it.name.as_str()));
 
     Ok(Backup {
         cluster: cluster.id,
@@ -107,6 +114,10 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         last_backups,
         stacks,
         leftovers,
+        api_port: store.api_port(),
+        maintenances: store.maintenances().cloned().collect(),
+        had_autolock: matches!(store.get(&Key::UnlockKey), Some(Value::UnlockKey(Some(_)))),
+        images: images.cloned().collect(),
     })
 }
 

@@ -92,6 +92,9 @@ impl Restore {
         for saved in backup.stacks.iter().filter(|it| it.stack.expires.is_some()) {
             summary.push_str(&format!("; preview {} no longer expires", saved.stack.name));
         }
+        if backup.had_autolock {
+            summary.push_str("; autolock is off until: peer cluster settings --autolock on");
+        }
 
         let values = peer_core::restored_values(backup)
             .map_err(|e| error(e.to_string(), "use another backup"))?;

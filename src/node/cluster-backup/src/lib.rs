@@ -220,7 +220,8 @@ pub fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
 
 /// Returns the first version that has all parts of `backup`, so that older releases can restore it.
 fn lowest_version(backup: &Backup) -> u32 {
-    if !backup.leftovers.is_empty() {
+    let has_settings = backup.api_port.is_some() || !backup.maintenances.is_empty();
+    if has_settings || !backup.leftovers.is_empty() || !backup.images.is_empty() {
         return 4;
     }
 

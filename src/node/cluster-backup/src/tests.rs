@@ -113,6 +113,10 @@ fn sample(secret: Vec<u8>) -> Backup {
         last_backups: Vec::new(),
         stacks: Vec::new(),
         leftovers: Vec::new(),
+        api_port: None,
+        maintenances: Vec::new(),
+        had_autolock: false,
+        images: Vec::new(),
     }
 }
 

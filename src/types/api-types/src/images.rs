@@ -38,6 +38,8 @@ pub struct KnownLayers {
     pub count: usize,
     /// The ID of the image in the node's engine that has those layers. Empty if there are none.
     pub base: String,
+    /// True if the node accepts the first layers of an image in an upload of their own.
+    pub accepts_parts: bool,
 }
 
 /// One line in the response of a push. The last line has either `Result` or `Error`.

@@ -14,8 +14,10 @@ use crate::audit::Actor;
 use crate::backups::{BackupSuccess, Repository, Target};
 use crate::deletion::{FormerMount, Leftover};
 use crate::https::edge::EdgeSettings;
+use crate::https::maintenance::Maintenance;
 use crate::https::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
 use crate::ids::{ClusterId, NodeId};
+use crate::images::pushed::PushedImage;
 use crate::networks::NetworkSettings;
 use crate::nodes::Availability;
 use crate::record::{RevisionId, SwarmSettings};
@@ -76,6 +78,18 @@ pub struct Backup {
     /// The stack that owns each volume of a removed service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leftovers: Vec<BackupLeftover>,
+    /// The port of the API for clients with a certificate, if it is on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_port: Option<u16>,
+    /// The hosts that are in maintenance.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maintenances: Vec<Maintenance>,
+    /// True if the cluster had autolock. A restored cluster has none, because it needs a new key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_autolock: bool,
+    /// The records of the pushed images that services use. Only a repository stores their data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<PushedImage>,
 }
 
 impl Backup {
@@ -204,6 +218,8 @@ pub struct BackupLeftover {
     pub project: Project,
     /// Its [mounts](Leftover::mounts), likewise.
     pub mounts: BTreeSet<FormerMount>,
+    /// Whether it [is external](Leftover::is_external), likewise.
+    pub is_external: bool,
 }
 
 /// One entry of a stack's history.

@@ -60,12 +60,15 @@ pub struct Leftover {
     pub since: WallTime,
     /// The project that has those files.
     ///
-    /// The record's [envelope](crate::wire::envelope) appends it and `mounts` as version 7.
+    /// The record's [envelope](crate::wire::envelope) appends it and the later fields as version 7.
     #[serde(skip)]
     pub project: Project,
-    /// Where the removed services have stored data in the volume.
+    /// Where the removed services have mounted the volume.
     #[serde(skip)]
     pub mounts: BTreeSet<FormerMount>,
+    /// True for a volume that the files did not declare. The stack owns it, but never deletes it.
+    #[serde(skip)]
+    pub is_external: bool,
 }
 
 /// A mount of a removed service.

@@ -69,6 +69,13 @@ impl Query<'_> {
         has_repository && self.cluster.is_full_member(self.cluster.me())
     }
 
+    /// Returns the names of the repositories that this node can open.
+    pub fn usable_repositories(&self) -> Vec<String> {
+        let repositories = self.cluster.store.repositories();
+        let usable = repositories.filter(|_| self.needs_restic());
+        usable.map(|repository| repository.name.clone()).collect()
+    }
+
     /// Returns the repository `name` with its credentials. Fails on a worker.
     pub fn open_repository(&self, name: &str) -> Result<OpenRepository, RequestError> {
         let repository = self.cluster.store.repository(name);

@@ -53,6 +53,21 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         values.push((Key::EdgeSettings, Value::EdgeSettings(settings)));
     }
 
+    if let Some(port) = backup.api_port {
+        values.push((Key::ApiPort, Value::ApiPort(port)));
+    }
+    for maintenance in backup.maintenances {
+        let key = Key::Maintenance(maintenance.host.clone());
+        values.push((key, Value::Maintenance(Box::new(maintenance))));
+    }
+    for mut image in backup.images {
+        for version in image.previous.iter_mut().chain([&mut image.current]) {
+            version.nodes.clear();
+        }
+        let key = Key::PushedImage(image.name.clone());
+        values.push((key, Value::PushedImage(image)));
+    }
+
     match backup.ingress {
         BackupIngress::BuiltIn => {}
         BackupIngress::Removed => values.push((Key::IngressNetwork, Value::IngressNetwork(None))),
@@ -82,6 +97,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         let mut leftover = saved.leftover;
         leftover.project = saved.project;
         leftover.mounts = saved.mounts;
+        leftover.is_external = saved.is_external;
         let key = Key::Leftover(leftover.data.clone());
         values.push((key, Value::Leftover(Box::new(leftover))));
     }

@@ -13,7 +13,7 @@ use peer_model::services::Service;
 use peer_model::spec::ServiceSpec;
 use peer_model::time::WallTime;
 use peer_model::trust::access::ClientRole;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a replaced version is kept although nothing names it. Another deploy may push the same
@@ -29,6 +29,30 @@ pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
     let mut images = Vec::from_iter(spec.task.container.images());
     images.extend(steps.filter_map(|step| step.image.as_deref()));
     images
+}
+
+/// Returns the ids of the pushed versions that services run or are about to run, by their names.
+pub fn images_in_use(cluster: &ClusterState) -> BTreeMap<&str, BTreeSet<&str>> {
+    let store = &cluster.store;
+
+    // After a failed update, a service still runs an earlier revision.
+    let live = store.tasks().filter(|task| task.desired.is_live());
+    let live = live.filter(|task| !task.is_finished(store.status_of(task)));
+    let mut revisions = BTreeSet::from_iter(live.map(|task| task.revision));
+    revisions.extend(store.listed_services().map(|service| service.current));
+
+    let specs = revisions.into_iter().filter_map(|it| cluster.specs.get(it));
+    let references = BTreeSet::from_iter(specs.flat_map(|spec| images_of(spec)));
+
+    let mut in_use: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for reference in references.into_iter().map(ImageRef::parse) {
+        let mut images = store.pushed_images();
+        let found = images.find_map(|image| Some((image, image.version_of(reference)?)));
+        if let Some((image, version)) = found {
+            in_use.entry(&image.name).or_default().insert(&version.id);
+        }
+    }
+    in_use
 }
 
 /// Defines the push of an image.

@@ -21,6 +21,15 @@ impl Query<'_> {
         self.cluster.store.pushed_images().cloned().collect()
     }
 
+    /// Returns the pushed images that services run or are about to run, each with its digest.
+    pub fn pushed_images_in_use(&self) -> Vec<String> {
+        let mut references = Vec::new();
+        for (name, ids) in commands::images_in_use(self.cluster) {
+            references.extend(ids.into_iter().map(|id| format!("{name}@{id}")));
+        }
+        references
+    }
+
     /// Returns the pushed version that an image reference refers to.
     pub fn pushed_version(&self, image: &str) -> Option<ImageVersion> {
         self.find_pushed_version(ImageRef::parse(image)).cloned()

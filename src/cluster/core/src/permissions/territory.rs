@@ -153,6 +153,7 @@ impl Territory {
             let resource = match &leftover.data {
                 // Only an administrator has rights to a host directory.
                 Data::Volume(name) if directory_of(name).is_some() => continue,
+                Data::Volume(name) if leftover.is_external => Resource::Volume(name.clone()),
                 Data::Volume(name) => {
                     self.declared_volumes.insert(name.clone());
                     Resource::Volume(name.clone())

@@ -207,6 +207,7 @@ impl Territory {
                     since: now,
                     project: Project::default(),
                     mounts: Default::default(),
+                    is_external: false,
                 };
                 claims.push(leftover.into_change());
             }

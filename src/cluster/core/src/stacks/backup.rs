@@ -217,7 +217,12 @@ pub fn restored_values(backup: BackupStack) -> Vec<(Key, Value)> {
         grant,
     } in releases
     {
-        let release = Release { grant, ..release };
+        let decoded = decode_manifest(manifest.as_bytes()).ok();
+        let release = Release {
+            grant,
+            images_from: decoded.and_then(|manifest| manifest.images_from),
+            ..release
+        };
         let parts = split_section(release.id, Section::Manifest, manifest.as_bytes());
         for PlainPart { id, bytes } in parts {
             let part = Part {

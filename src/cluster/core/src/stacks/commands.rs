@@ -198,6 +198,7 @@ impl Accepted {
             notes: Vec::new(),
             grant: submitter.grant,
             interrupted: BTreeSet::new(),
+            images_from: None,
         };
         Self { stack, release }
     }
@@ -215,6 +216,9 @@ impl Accepted {
         let cause = Cause::Deploy;
         let mut accepted = Self::next(name, id, cause, options, submitter, cluster, now.wall);
         accepted.release.files_of = Some(accepted.release.number);
+
+        let origin = draft.manifest.images_from.clone();
+        accepted.release.images_from = origin.filter(|it| is_valid_stack_name(&it.stack));
 
         if submission.variables_version != accepted.stack.variables_version {
             return Err(StackError::Outdated(name.to_owned()).into());

@@ -8,6 +8,7 @@
 use super::history::History;
 use super::{Deployed, project, stack_of};
 use crate::cluster::{Changes, ClusterState};
+use crate::command::versions::require_features;
 use crate::deletion::commands::{Selection, check_not_copied, mounting_services};
 use crate::deletion::pending;
 use crate::images::commands::{SUBMISSION_GRACE, images_of};
@@ -36,9 +37,9 @@ struct Inventory {
     /// The volumes that the current specs mount, but do not declare. The stack may have declared
     /// them earlier.
     external: BTreeSet<Data>,
-    /// The bound host directories with data of the services. The stack owns them, but never deletes
-    /// them.
-    directories: BTreeSet<Data>,
+    /// The bound host directories and volumes in which the services have stored data, other than as
+    /// guests. The stack owns them all, but deletes only those in `own`.
+    written: BTreeSet<Data>,
 }
 
 impl Inventory {
@@ -64,7 +65,7 @@ impl Inventory {
             for spec in stored_specs(service, cluster) {
                 volumes.extend(spec.volumes_of_stack(stack, id, store));
                 built.extend(built_images(spec));
-                inventory.directories.extend(own_directories(spec, store));
+                inventory.written.extend(written_data(spec, store));
             }
             inventory.own.extend(volumes.into_iter().map(Data::Volume));
         }
@@ -88,15 +89,15 @@ impl Inventory {
     }
 }
 
-/// Returns the bound host directories in which a service stores data, unless it may be their guest.
-fn own_directories(spec: &ServiceSpec, store: &Store) -> Vec<Data> {
+/// Returns the bound data in which a service stores files, unless it may be a guest there.
+fn written_data(spec: &ServiceSpec, store: &Store) -> Vec<Data> {
     if spec.labels.contains_key(OWNER_LABEL) {
         return Vec::new();
     }
 
     let claims = spec.sample_volume_claims().into_iter();
     claims
-        .filter(|claim| claim.binds() && directory_of(&claim.name).is_some())
+        .filter(|claim| claim.binds())
         .filter(|claim| store.is_bound(&claim.name))
         .map(|claim| Data::Volume(claim.name))
         .collect()
@@ -153,41 +154,45 @@ pub(super) fn leftovers(
     let files = release.map_or(&[][..], |release| &release.provenance.files);
 
     let project = project::of_stack(stack, cluster);
-    let mut mounts = storing_mounts(services);
+    let mut mounts = former_mounts(services);
 
     let mut changes = Changes::new();
-    let external = &inventory.external - &inventory.directories;
-    for data in inventory.own.into_iter().chain(inventory.directories) {
-        if owner_of(&data).is_none_or(|owner| owner == stack) {
-            let stack = stack.to_owned();
-            changes.push(
-                Leftover {
-                    mounts: mounts.remove(&data).unwrap_or_default(),
-                    data,
-                    stack,
-                    files: files.to_vec(),
-                    since: now,
-                    project: project.clone(),
-                }
-                .into_change(),
-            );
+    for data in &(&inventory.own | &inventory.written) | &inventory.external {
+        if owner_of(&data).is_some_and(|owner| owner != stack) {
+            continue;
         }
-    }
-    for data in external {
-        if owner_of(&data) == Some(stack) {
+
+        let is_directory = matches!(&data, Data::Volume(name) if directory_of(name).is_some());
+        let is_external = !inventory.own.contains(&data) && !is_directory;
+        let is_owned = inventory.own.contains(&data) || inventory.written.contains(&data);
+        let leftover = Leftover {
+            data: data.clone(),
+            stack: stack.to_owned(),
+            files: files.to_vec(),
+            since: now,
+            project: project.clone(),
+            mounts: mounts.remove(&data).unwrap_or_default(),
+            is_external,
+        };
+
+        // An older agent must not keep the cluster from removing the services.
+        let mut change = vec![leftover.into_change()];
+        if is_owned && require_features(&mut change, cluster).is_ok() {
+            changes.push(change.swap_remove(0));
+        } else if owner_of(&data).is_some() {
             changes.push((Key::Leftover(data), None));
         }
     }
     changes
 }
 
-/// Returns the mounts through which `services` store data, by their volume.
-fn storing_mounts(services: &[Deployed<'_>]) -> BTreeMap<Data, BTreeSet<FormerMount>> {
+/// Returns the mounts of `services` by their volume. A read-only one may have stored data earlier.
+fn former_mounts(services: &[Deployed<'_>]) -> BTreeMap<Data, BTreeSet<FormerMount>> {
     let mut mounts: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
 
     for Deployed { spec, .. } in services {
-        for data in spec.written_data() {
-            if data.usage != Usage::Stores {
+        for data in spec.mounted_data() {
+            if data.usage == Usage::Discards {
                 continue;
             }
 
@@ -263,7 +268,8 @@ fn all_data(stack: &str, cluster: &ClusterState, now: WallTime) -> BTreeSet<Data
     for leftover in store.leftovers().filter(|it| it.stack == stack) {
         let is_own = match &leftover.data {
             Data::Volume(name) => {
-                directory_of(name).is_none() && !external.contains(&leftover.data)
+                let is_external = leftover.is_external || external.contains(&leftover.data);
+                directory_of(name).is_none() && !is_external
             }
             // A later push has given the name to another image.
             Data::Image(name) => store

@@ -205,6 +205,7 @@ fn summary(release: &Release) -> ReleaseSummary {
         has_local_changes: release.provenance.has_local_changes,
         files: release.provenance.files.clone(),
         files_of: release.files_of,
+        images_from: release.images_from.clone(),
         submitted: release.submitted.rfc3339(),
         ended: release.ended.map(WallTime::rfc3339).unwrap_or_default(),
         error: first_failure

@@ -7,7 +7,6 @@ use super::history::History;
 use super::storage::open_manifest;
 use super::trial::Trial;
 use crate::cluster::{Changes, ClusterState};
-use crate::command::versions::require_features;
 use crate::command::write::ValidatedWrite;
 use crate::deletion;
 use crate::io::{RequestError, StackError, Warning, WarningCode};
@@ -107,15 +106,10 @@ fn delete_data(stack: &str, trial: &mut Trial<'_>, now: Now) -> Result<(), Reque
     Ok(())
 }
 
-/// Records the stack's data for a later removal. That must not keep a cluster with older agents
-/// from removing the stack.
+/// Records the stack's data for a later removal.
 fn keep_data(stack: &str, trial: &mut Trial<'_>, now: Now) {
     let services = Deployed::in_stack(stack, trial.cluster);
-    let changes = data::leftovers(stack, &services, trial.cluster, now.wall);
-
-    if require_features(&mut changes.clone(), trial.cluster).is_ok() {
-        trial.apply(changes);
-    }
+    trial.apply(data::leftovers(stack, &services, trial.cluster, now.wall));
 }
 
 /// Returns the secrets, configs and networks of a stack. Those that an earlier removal has kept count

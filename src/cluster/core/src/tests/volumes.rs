@@ -132,6 +132,34 @@ fn directory_of_removed_stack_keeps_its_owner_until_it_is_released() {
     create(&mut node, &on_host("b")).unwrap();
 }
 
+#[test]
+fn guest_does_not_become_the_owner_of_an_external_volume() {
+    use peer_model::stacks::{StackAction, StackRequest};
+
+    let with_volume = |stack: &str| {
+        let mut spec = database(&format!("{stack}_db"), stack);
+        let mount = json!({ "Type": "volume", "Source": "files", "Target": "/d" });
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([mount]);
+        spec["Labels"]["peer.volume.shared"] = json!("true");
+        spec
+    };
+    let mut guest = with_volume("b");
+    guest["Labels"]["peer.volume.owner"] = json!("a");
+
+    let mut node = SingleNode::new_leader();
+    bind(&mut node, "files");
+    create(&mut node, &with_volume("a")).unwrap();
+    create(&mut node, &guest).unwrap();
+
+    let stack = "a".to_owned();
+    let action = StackAction::Remove { with_data: false };
+    node.request(StackRequest { stack, action }.into()).unwrap();
+
+    let error = create(&mut node, &with_volume("c")).unwrap_err();
+    assert!(error.to_string().contains("peer.volume.owner=a"), "{error}");
+    create(&mut node, &with_volume("a")).unwrap();
+}
+
 fn update(node: &mut SingleNode, spec: &serde_json::Value) -> Result<(), String> {
     let request = Request::UpdateService {
         id: ServiceId::from_name(node.core.cluster.id, spec["Name"].as_str().unwrap()),

@@ -162,7 +162,7 @@ impl<'a> SpecChange<'a> {
         let data = old.data_at(path, self.store)?;
         let is_own = match data.usage {
             Usage::Stores => true,
-            Usage::Reads => self.has_stored_in(&data),
+            Usage::Reads => self.has_stored_in(&data) || self.starts_anew(path, &data),
             Usage::Discards => false,
         };
         if !is_own {
@@ -183,6 +183,13 @@ impl<'a> SpecChange<'a> {
         let specs = earlier_specs(self.service, self.store, self.specs).into_iter();
         let mut written = specs.flat_map(ServiceSpec::written_data);
         written.any(|it| it.usage == Usage::Stores && it.name == data.name)
+    }
+
+    /// Returns true if the service is the last one with the `data` that it reads at `path`, and will
+    /// store files there. The revision in which it wrote that data may be gone.
+    fn starts_anew(&self, path: &str, data: &MountedData) -> bool {
+        let next = self.new.data_at(path, self.store);
+        next.is_some_and(|it| it.usage == Usage::Stores) && !self.has_other_writer(data)
     }
 
     fn has_run(&self) -> bool {
@@ -220,8 +227,12 @@ impl<'a> SpecChange<'a> {
             }
         }
 
+        self.has_other_writer(data)
+    }
+
+    fn has_other_writer(&self, data: &MountedData) -> bool {
         let others = self.store.listed_services();
-        let others = others.filter(|other| other.name != old.name);
+        let others = others.filter(|other| other.name != self.new.name);
         let specs = others.filter_map(|other| self.specs.get(other.current));
         let mut written = specs.flat_map(|spec| spec.written_data());
         written.any(|other| other.usage == Usage::Stores && other.overlaps(data))

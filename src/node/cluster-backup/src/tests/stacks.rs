@@ -71,6 +71,7 @@ fn release(number: u64, cause: Cause, outcome: Outcome) -> BackupRelease {
         steps: Vec::new(),
         to_prune: Vec::new(),
         interrupted: Default::default(),
+        images_from: None,
         changes: Vec::new(),
         failures: Vec::new(),
         notes: vec!["note".into()],

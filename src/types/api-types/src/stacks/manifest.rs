@@ -28,6 +28,42 @@ pub struct Manifest {
     pub untouched_services: Vec<ManifestService>,
     /// What a client needs to interpolate the files again. The cluster does not interpret it.
     pub source: String,
+    /// The images that were built for the services. The cluster does not interpret them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub builds: Vec<ManifestBuild>,
+    /// The release from which those images were promoted, if the deploy has not built them itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub images_from: Option<ImageOrigin>,
+}
+
+/// A built image, with all that another stack needs to use it without a local engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ManifestBuild {
+    /// The keys of the services that run it, and `KEY.pre-start` for a hook that names it.
+    pub users: BTreeSet<String>,
+    /// The pushed image, with its digest.
+    pub image: String,
+    /// Its platform, such as `linux/amd64`.
+    pub platform: String,
+    /// A digest of each setting of the build, by a name such as `target` or `args.VERSION`.
+    pub settings: StringMap,
+    /// The images that the build has read, separated by commas.
+    pub bases: String,
+    /// The paths that the image declares as volumes.
+    pub volumes: BTreeSet<String>,
+    /// Whether the image has files below each path that the deploy has examined.
+    pub has_files: BTreeMap<String, bool>,
+}
+
+/// The release whose images another stack uses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageOrigin {
+    /// The name of its stack.
+    pub stack: String,
+    /// Its number.
+    pub release: u64,
 }
 
 /// The identity of a project in Git. All fields are empty for a folder outside Git.
@@ -121,6 +157,8 @@ pub struct ManifestService {
     pub image_volumes: BTreeSet<String>,
     /// True if the spec's restart policy is a default, which the files do not state.
     pub has_implied_restart: bool,
+    /// True if the service starts its new tasks first where it can, unless its spec names an order.
+    pub prefers_start_first: bool,
     /// The services that this one waits for, by their keys.
     pub depends_on: BTreeMap<String, Dependency>,
     /// The ID of the node that already has the data, for each unbound volume. The agent sets it.

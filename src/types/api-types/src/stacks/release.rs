@@ -138,6 +138,8 @@ pub struct ReleaseSummary {
     pub files: Vec<String>,
     /// The number of the release whose manifest has those files. A rollback can lack one.
     pub files_of: Option<u64>,
+    /// The release from which its images were promoted.
+    pub images_from: Option<crate::ImageOrigin>,
     /// When the cluster accepted it.
     pub submitted: String,
     /// When it ended, or an empty string.

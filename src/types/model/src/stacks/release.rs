@@ -71,9 +71,12 @@ pub struct Release {
     /// The services that it has removed while they had not completed. Creating one of them again
     /// repeats no finished work.
     ///
-    /// The envelope appends it after `grant` as version 7, if it has any.
+    /// The envelope appends it and `images_from` after `grant` as version 7, if one of them is set.
     #[serde(skip)]
     pub interrupted: BTreeSet<String>,
+    /// The release of another stack whose images it uses.
+    #[serde(skip)]
+    pub images_from: Option<peer_api_types::ImageOrigin>,
 }
 
 /// The reason for a release.

@@ -26,8 +26,8 @@ use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
 use features::{
-    API_PORT, FeatureRule, MAINTENANCE, RELEASES, ReleaseFeature, binding_feature, client_feature,
-    revision_feature, service_feature,
+    API_PORT, FeatureRule, LeftoverFeature, MAINTENANCE, RELEASES, ReleaseFeature, binding_feature,
+    client_feature, revision_feature, service_feature,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -227,7 +227,7 @@ record_kinds! {
     71 => Release(stack, number), version 1, ReleaseFeature;
     72 => ReleasePart(id), version 1, RELEASES;
     73 => Deletion(id), version 1, RELEASES;
-    74 => Leftover(data), version 1, RELEASES;
+    74 => Leftover(data), version 1, LeftoverFeature;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;

@@ -197,10 +197,13 @@ impl Query<'_> {
             return true;
         }
 
+        let Some(pushed) = self.find_pushed_version(ImageRef::parse(image)) else {
+            return false;
+        };
+
         // A service that is scaled to zero could not pull a pushed image later, because no registry
-        // has it.
-        let image = ImageRef::parse(image);
-        spec.mode == Mode::Replicated(0) && self.find_pushed_version(image).is_some()
+        // has it. A restored image is in a repository, which only a full node can read.
+        spec.mode == Mode::Replicated(0) || pushed.nodes.is_empty()
     }
 
     /// Returns the pairs of operating system and architecture on which an image is used. The list

@@ -95,25 +95,76 @@ fn change_of_mounts_is_accepted_only_if_each_path_keeps_its_files() {
 
 #[test]
 fn other_volume_is_refused_also_after_a_read_only_mount_or_a_removal() {
-    for mount in [volume("shop_a", "/d"), directory("/srv/a", "/d")] {
+    let external = json!({"Type": "volume", "Source": "shop_a", "Target": "/d"});
+
+    for mount in [volume("shop_a", "/d"), directory("/srv/a", "/d"), external] {
         let mut read_only = mount.clone();
         read_only["ReadOnly"] = json!(true);
         let mounts = [mount];
 
-        for is_removed in [false, true] {
+        let forgetting = peer_model::limits::MAX_REVISIONS + 1;
+        for (reads, is_removed) in [(0, true), (1, false), (1, true), (forgetting, false)] {
             let mut fixture = Fixture::new();
             fixture.deploy(&database("db:1", &mounts));
+            for number in 0..reads {
+                fixture.deploy(&database(&format!("db:r{number}"), &[read_only.clone()]));
+            }
             if is_removed {
                 let removal = StackAction::Remove { with_data: false };
                 fixture.send(removal).unwrap();
-            } else {
-                fixture.deploy(&database("db:1", &[read_only.clone()]));
             }
 
             let error = fixture.submit(&database("db:1", &[volume("shop_b", "/d")]));
             assert!(error.unwrap_err().to_string().contains("would hide it"));
             fixture.deploy(&database("db:1", &mounts));
         }
+    }
+}
+
+#[test]
+fn external_volume_outlasts_the_data_of_its_removed_stack() {
+    let mut fixture = Fixture::new();
+    let external = json!({"Type": "volume", "Source": "shop_a", "Target": "/d"});
+    fixture.deploy(&database("db:1", &[external, volume("shop_b", "/e")]));
+
+    for with_data in [false, true] {
+        fixture.send(StackAction::Remove { with_data }).unwrap();
+        fixture.run(10);
+    }
+
+    let store = fixture.cluster.store(0);
+    assert!(store.volume("shop_a").is_some());
+    assert!(store.volume("shop_b").is_none());
+}
+
+#[test]
+fn move_does_not_turn_an_outdated_volume_into_a_copy() {
+    use crate::io::VolumeChange;
+    use peer_model::volumes::HoldPurpose;
+
+    let mut fixture = Fixture::new();
+    let change = |fixture: &mut Fixture, change: VolumeChange| {
+        let key = peer_model::record::Key::Volume("shop_b".to_owned());
+        let volumes = vec![("shop_b".to_owned(), fixture.cluster.store(0).index(&key))];
+        let request = Request::UpdateVolumes { volumes, change };
+        fixture.cluster.request(0, request).unwrap();
+    };
+    let stopped = |name: &str| {
+        let mut stack = database("db:1", &[volume(name, "/d")]);
+        stack["Services"][0]["Spec"]["Mode"] = json!({"Replicated": {"Replicas": 0}});
+        stack
+    };
+
+    fixture.deploy(&database("db:1", &[volume("shop_a", "/d")]));
+    let node = fixture.cluster.store(0).volume("shop_a").unwrap().node;
+    change(&mut fixture, VolumeChange::Bind(node));
+    fixture.run(5);
+    fixture.deploy(&stopped("shop_a"));
+
+    for (purpose, is_copy) in [(HoldPurpose::Move, false), (HoldPurpose::Import, true)] {
+        change(&mut fixture, VolumeChange::Hold(purpose));
+        change(&mut fixture, VolumeChange::Bind(node));
+        assert_eq!(fixture.submit(&stopped("shop_b")).is_ok(), is_copy);
     }
 }
 

@@ -36,7 +36,8 @@ pub struct ImageVersion {
     pub arch: String,
     /// When the image was pushed.
     pub pushed: WallTime,
-    /// The nodes that the push has copied the image to. They are the first sources to try.
+    /// The nodes that the push has copied the image to. They are the first sources to try. Empty
+    /// if the record was restored from a backup.
     pub nodes: BTreeSet<NodeId>,
 }
 

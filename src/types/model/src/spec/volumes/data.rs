@@ -146,7 +146,7 @@ impl Mount {
 
 impl ServiceSpec {
     /// Iterates over the volumes and host directories of the first replica.
-    pub(super) fn mounted_data(&self) -> impl Iterator<Item = MountedData> {
+    pub fn mounted_data(&self) -> impl Iterator<Item = MountedData> {
         let mounts = self.task.container.mounts.iter();
         mounts.filter_map(|mount| self.data_of(mount))
     }

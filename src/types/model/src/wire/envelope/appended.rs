@@ -42,10 +42,15 @@ impl Value {
                 version: GRANTS_SINCE,
                 bytes: codec::encode_nested(&client.restricted),
             }),
-            Value::Release(release) if !release.interrupted.is_empty() => Some(RawValue {
-                version: Feature::LATEST.since,
-                bytes: codec::encode_nested(&(&release.grant, &release.interrupted)),
-            }),
+            Value::Release(release)
+                if !release.interrupted.is_empty() || release.images_from.is_some() =>
+            {
+                let fields = (&release.grant, &release.interrupted, &release.images_from);
+                Some(RawValue {
+                    version: Feature::LATEST.since,
+                    bytes: codec::encode_nested(&fields),
+                })
+            }
             Value::Release(release) if release.grant.is_some() => Some(RawValue {
                 version: GRANTS_SINCE,
                 bytes: codec::encode_nested(&release.grant),
@@ -57,11 +62,14 @@ impl Value {
                 })
             }
             Value::Leftover(leftover)
-                if leftover.project != Project::default() || !leftover.mounts.is_empty() =>
+                if leftover.project != Project::default()
+                    || !leftover.mounts.is_empty()
+                    || leftover.is_external =>
             {
+                let fields = (&leftover.project, &leftover.mounts, leftover.is_external);
                 Some(RawValue {
                     version: Feature::LATEST.since,
-                    bytes: codec::encode_nested(&(&leftover.project, &leftover.mounts)),
+                    bytes: codec::encode_nested(&fields),
                 })
             }
             _ => None,
@@ -97,12 +105,15 @@ impl Value {
             }
             Value::Release(release)
                 if extension.version >= Feature::LATEST.since
-                    && let Ok(((grant, interrupted), rest)) =
-                        codec::decode_headerless::<(_, BTreeSet<String>)>(&extension.bytes)
-                    && !interrupted.is_empty() =>
+                    && let Ok(((grant, interrupted, images_from), rest)) =
+                        codec::decode_headerless::<(_, BTreeSet<String>, Option<_>)>(
+                            &extension.bytes,
+                        )
+                    && (!interrupted.is_empty() || images_from.is_some()) =>
             {
                 release.grant = grant;
                 release.interrupted = interrupted;
+                release.images_from = images_from;
                 (Feature::LATEST.since, Some(rest))
             }
             Value::Release(release) => {
@@ -114,9 +125,9 @@ impl Value {
                 (GRANTS_SINCE, rest)
             }
             Value::Leftover(leftover) => {
-                let mut fields: (Project, BTreeSet<_>) = Default::default();
+                let mut fields: (Project, BTreeSet<_>, bool) = Default::default();
                 let rest = read_appended(&extension.bytes, &mut fields);
-                (leftover.project, leftover.mounts) = fields;
+                (leftover.project, leftover.mounts, leftover.is_external) = fields;
                 (Feature::LATEST.since, rest)
             }
             _ => return Some(extension),

@@ -1,5 +1,6 @@
 //! The protocol feature that all members must support before an operator writes a value.
 
+use crate::deletion::Leftover;
 use crate::services::{REJECTION_SINCE, Revision, Service};
 use crate::spec::{
     self, DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL, ROUTE_LABEL_PREFIX, RULES_SINCE, Route,
@@ -43,6 +44,19 @@ impl FeatureRule<Box<Release>> for ReleaseFeature {
     fn feature_of(&self, release: &Box<Release>) -> Feature {
         // An older leader has no manifest for an undo, and so cannot create a service in it.
         if release.restores_services() {
+            return Feature::LATEST;
+        }
+        RELEASES
+    }
+}
+
+/// The feature of a leftover, whose record is boxed.
+pub(super) struct LeftoverFeature;
+
+impl FeatureRule<Box<Leftover>> for LeftoverFeature {
+    fn feature_of(&self, leftover: &Box<Leftover>) -> Feature {
+        // An older leader would delete the volume with its stack's data.
+        if leftover.is_external {
             return Feature::LATEST;
         }
         RELEASES
