@@ -16,8 +16,6 @@ services:
       - command: python manage.py migrate --no-input
     deploy:
       replicas: 3
-      update_config:
-        order: start-first
       labels:
         peer.route.web: host=${SITE_HOST:-app.example.com},target=8000
 

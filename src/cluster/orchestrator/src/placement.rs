@@ -263,6 +263,7 @@ impl ServiceReconciler<'_> {
     /// old task is failing and has a different spec. Stopping that task first costs no
     /// availability. Without the fallback, the update that fixes the failure might never be placed.
     /// An identical spec is excluded because running it again on the same node would fix nothing.
+    /// With an implied order, the old task need not be failing.
     pub(super) fn needs_stop_first_fallback(&self, successor: &Task) -> bool {
         if successor.node.is_some() || successor.desired != DesiredState::Running {
             return false;
@@ -275,12 +276,13 @@ impl ServiceReconciler<'_> {
         };
 
         let is_old_failing = !self.is_serving(old) && self.has_ever_failed(old.id);
-        if !is_old_failing || !self.differs_from_spec(old, spec) {
+        let may_stop_old = is_old_failing || self.update_config(spec).is_order_implied;
+        if !may_stop_old || !self.differs_from_spec(old, spec) {
             return false;
         }
 
         let fits_only_stop_first = self.fits_only_stop_first(successor);
-        if fits_only_stop_first {
+        if fits_only_stop_first && is_old_failing {
             probes::hit("a successor needed the reservation of a failing task");
         }
         fits_only_stop_first

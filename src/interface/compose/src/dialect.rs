@@ -54,6 +54,9 @@ pub enum Rule {
     /// Only the networks, volumes, secrets and configs of enabled services are read. A stack reads
     /// all, and creates unused secrets and configs too.
     ReadsOnlyUsedResources,
+    /// A service with a route or a port starts its new task first where it can. In a stack, the
+    /// default order is stop-first.
+    PrefersStartFirst,
     /// `build` makes an image. A stack needs an `image`.
     BuildsImages,
     /// The nodes get the credentials of a private image. A stack needs `--with-registry-auth`.

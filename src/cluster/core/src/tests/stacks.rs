@@ -4,6 +4,7 @@
 mod backup;
 mod conditions;
 mod data;
+mod order;
 mod restarts;
 mod rollbacks;
 

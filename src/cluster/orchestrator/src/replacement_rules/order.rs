@@ -8,7 +8,8 @@
 //! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
 //! is replaced stop-first. This is the *fallback*. Without it, failing tasks could occupy the nodes
 //! forever. The old task is checked again before it is stopped, and is kept if it is serving by
-//! then.
+//! then. If the order is only implied, a serving task is stopped first too, because no operator has
+//! asked the update to wait for room.
 
 use super::ReplacementCause;
 use crate::ServiceReconciler;
@@ -18,8 +19,11 @@ use peer_model::tasks::{DesiredState, Slot, Task};
 impl ServiceReconciler<'_> {
     /// Returns the configured update order, or stop-first if the two tasks cannot run together.
     pub(crate) fn update_order(&self, spec: &ServiceSpec, slot: Slot) -> Order {
-        let configured = self.update_config(spec).order;
-        if configured != Some(Order::StartFirst) {
+        let config = self.update_config(spec);
+        if config.order != Some(Order::StartFirst) {
+            return Order::StopFirst;
+        }
+        if config.is_order_implied && self.has_file_template(spec) {
             return Order::StopFirst;
         }
 
@@ -57,22 +61,21 @@ impl ServiceReconciler<'_> {
         let Some(spec) = self.specs.get(&self.revision_for_new_tasks(current.slot)) else {
             return false;
         };
-        if !spec.tolerates_extra_replica() {
-            return false;
-        }
-
-        // The spec does not show whether its secrets and configs are templates. A template can give
-        // each slot an identity, which two running tasks would then share.
-        let files = &spec.task.container.files;
-        !files
-            .iter()
-            .any(|file| self.input.records.is_template(file))
+        spec.tolerates_extra_replica() && !self.has_file_template(spec)
     }
 
-    /// Returns whether the successor waits for the old task to stop although the update order is
+    /// Returns whether a secret or config is a template, which the spec does not show. It can give
+    /// each slot an identity, which two running tasks would then share.
+    fn has_file_template(&self, spec: &ServiceSpec) -> bool {
+        let mut files = spec.task.container.files.iter();
+        files.any(|file| self.input.records.is_template(file))
+    }
+
+    /// Returns whether the successor waits for the old task to stop although an operator has chosen
     /// start-first.
     pub(crate) fn is_stop_first_fallback(&self, spec: &ServiceSpec, successor: &Task) -> bool {
         successor.desired == DesiredState::Ready
+            && !self.update_config(spec).is_order_implied
             && self.update_order(spec, successor.slot) == Order::StartFirst
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of start-first updates on full nodes.
 //!
-//! A successor needs capacity next to the task that it replaces. Only a failing task is stopped
-//! first to free capacity.
+//! A successor needs capacity next to the task that it replaces. Only a failing task, or one with an
+//! implied order, is stopped first to free capacity.
 
 use super::*;
 
@@ -345,4 +345,23 @@ fn task_leaves_node_that_two_leaders_have_overcommitted() {
     harness.change_leader();
 
     harness.run_until("one task has moved", |h| h.distribution() == [2, 1]);
+}
+
+#[test]
+fn serving_task_makes_room_for_its_successor_only_with_an_implied_order() {
+    for is_order_implied in [false, true] {
+        let mut harness = Harness::with_spec(NODES, two_cpu_spec("1", CAPACITY as u32));
+        harness.run_ticks(20);
+
+        let mut spec = two_cpu_spec("2", CAPACITY as u32);
+        spec.update.is_order_implied = is_order_implied;
+        let revision = harness.deploy_spec(spec);
+        for _ in 0..200 {
+            harness.run_ticks(1);
+            assert!(harness.serving().len() >= CAPACITY - 1);
+        }
+
+        let expected = if is_order_implied { CAPACITY } else { 0 };
+        assert_eq!(harness.serving_count(revision), expected);
+    }
 }

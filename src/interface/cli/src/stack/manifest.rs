@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
     FileKind, Manifest, ManifestNetwork, ManifestObject, ManifestService, ObjectSpec, Scope,
 };
-use peer_compose::{Content, FileObject, Network, Stack, is_predefined_network};
+use peer_compose::{Content, FileObject, Network, Rule, Stack, is_predefined_network};
 use peer_model::networks::OVERLAY;
 
 /// Returns the manifest of `stack`. The images of registries are not pinned yet.
@@ -31,6 +31,7 @@ pub fn manifest_of(stack: &Stack) -> Manifest {
             .cloned()
             .unwrap_or_default(),
         has_implied_restart: service.has_implied_restart,
+        prefers_start_first: stack.dialect.has(Rule::PrefersStartFirst),
         depends_on: service.depends_on.clone(),
         ..ManifestService::default()
     });

@@ -16,7 +16,7 @@ use super::{
     STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL, Seccomp, SecurityOptions, SelinuxLabel,
     ServiceSpec, SpecError, TaskSpec, VOLUME_GROUP_LABEL,
 };
-use crate::stacks::{BUILT_LABEL, DEPLOY_STAMP_LABEL};
+use crate::stacks::{BUILT_LABEL, DEPLOY_STAMP_LABEL, START_FIRST_LABEL};
 use crate::volumes::names::is_derived;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ const RESERVED_PREFIXES: [&str; 4] = [
     "com.docker.stack.",
 ];
 /// The reserved labels of a service. Each also allows the keys below it, such as `peer.route.web`.
-const SERVICE_LABELS: [&str; 19] = [
+const SERVICE_LABELS: [&str; 20] = [
     "peer.backup",
     "peer.port",
     "peer.route",
@@ -47,6 +47,7 @@ const SERVICE_LABELS: [&str; 19] = [
     SHM_SIZE_LABEL,
     STACK_LABEL,
     STANDBY_LABEL,
+    START_FIRST_LABEL,
     STATELESS_LABEL,
     STOP_AFTER_DISCONNECT_LABEL,
     UNBOUND_LABEL,

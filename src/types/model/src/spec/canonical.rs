@@ -18,6 +18,7 @@ use super::schema::{DEFAULT_PROPAGATION, Kind, SERVICE_SPEC};
 use super::{
     DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, SpecError, default_restart_policy, default_update_config,
 };
+use crate::stacks::START_FIRST_LABEL;
 use converter::Converter;
 use peer_api_types::Warning;
 use serde::{Serialize, Serializer};
@@ -81,11 +82,24 @@ impl CanonicalSpec {
         set_default(task, "RestartPolicy", json!(restart));
         set_default(&mut task["RestartPolicy"], "Delay", json!(restart.delay));
 
-        let update = default_update_config();
+        let mut update = default_update_config();
+        if self.has_implied_order() {
+            update.order = Some(peer_api_types::UpdateOrder::StartFirst);
+        }
         for config in ["UpdateConfig", "RollbackConfig"] {
             set_default(&mut self.0, config, json!(update));
             set_default(&mut self.0[config], "Monitor", json!(update.monitor));
+            set_default(&mut self.0[config], "Order", json!(update.order));
         }
+    }
+
+    fn has_implied_order(&self) -> bool {
+        if self.0["Labels"].get(START_FIRST_LABEL).is_none() {
+            return false;
+        }
+
+        let parsed = super::parse(&self.to_string());
+        parsed.is_ok_and(|spec| spec.update.is_order_implied || spec.rollback.is_order_implied)
     }
 }
 

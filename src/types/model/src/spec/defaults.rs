@@ -37,6 +37,7 @@ impl Default for UpdateConfig {
             monitor: DEFAULT_MONITOR,
             max_failure_ratio: 0.0,
             order: None,
+            is_order_implied: false,
         }
     }
 }

@@ -29,7 +29,7 @@ use super::{
 use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS};
 use crate::secrets::has_name_syntax;
 use peer_api_types::Warning;
-use policies::{parse_restart_policy, parse_rollback_config, parse_update_config};
+use policies::{imply_order, parse_restart_policy, parse_rollback_config, parse_update_config};
 use ports::parse_ports;
 use resources::parse_resources;
 
@@ -109,6 +109,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     };
 
     apply_labels(root, &mut spec, findings)?;
+    imply_order(root, &mut spec);
 
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
         findings.warn(SpecError::new(

@@ -1,6 +1,8 @@
 //! The policy of a rolling update, and the rules that decide how tasks are replaced.
 
-use super::{Mode, Mount, MountKind, RestartCondition, ServiceSpec};
+use super::{Mode, Mount, MountKind, RestartCondition, ServiceSpec, Usage};
+use crate::stacks::START_FIRST_LABEL;
+use crate::volumes::names::is_anonymous_volume;
 use std::time::Duration;
 
 /// Policy for a rolling update or a rollback.
@@ -19,6 +21,9 @@ pub struct UpdateConfig {
     /// The update order. `None` if the spec omits this whole config. The order is then stop-first,
     /// except that a drain uses start-first if [`ServiceSpec::tolerates_extra_replica`] is true.
     pub order: Option<Order>,
+    /// True if the order is start-first only because [`ServiceSpec::implies_start_first`]. A task
+    /// whose successor has no room is then stopped first.
+    pub is_order_implied: bool,
 }
 
 /// The reaction to a failing rollout.
@@ -80,14 +85,49 @@ impl ServiceSpec {
             return false;
         }
 
-        let has_chosen_order = self.update.order.is_some() || self.rollback.order.is_some();
-        if has_chosen_order {
+        let is_chosen = |config: &UpdateConfig| config.order.is_some() && !config.is_order_implied;
+        if is_chosen(&self.update) || is_chosen(&self.rollback) {
             return false;
         }
 
         let is_writable_storage =
             |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
         !container.mounts.iter().any(is_writable_storage) && !self.has_task_identity()
+    }
+
+    /// Returns true for a service of `peer deploy` that receives traffic, and whose old and new task
+    /// may run together. It starts first, unless its spec names an order.
+    ///
+    /// The leader also checks what the spec does not show: the volumes of the image, and templates
+    /// in secrets and configs.
+    pub fn implies_start_first(&self) -> bool {
+        let container = &self.task.container;
+
+        let receives_traffic = self.has_route_target() || !self.ports.is_empty();
+        if !self.labels.contains_key(START_FIRST_LABEL) || !receives_traffic || self.mode.is_job() {
+            return false;
+        }
+
+        // The new task would have to move to another node, and so change the service's address.
+        if container.host_network || self.host_ports().next().is_some() {
+            return false;
+        }
+        // The scheduler would exceed this limit for a task that starts first.
+        if self.task.placement.max_replicas > 0 {
+            return false;
+        }
+        // These belong to one task at a time.
+        if !container.hardware.devices.is_empty() || self.has_task_identity() {
+            return false;
+        }
+        if container.stop_after_disconnect.is_some() || self.standby().is_some() {
+            return false;
+        }
+
+        // Even files that do not matter can break a second program, as a lock file does.
+        let mut written = self.written_data().into_iter();
+        self.shares_volumes()
+            || written.all(|data| data.usage == Usage::Discards && is_anonymous_volume(&data.name))
     }
 
     /// Returns true if the environment or the hostname has a `.Task` template.

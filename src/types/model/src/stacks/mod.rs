@@ -26,6 +26,9 @@ pub const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";
 /// Dockerfile names, with their versions if the service may have data. It is `true` if they are
 /// unknown. It is no change itself.
 pub const BUILT_LABEL: &str = "com.peer.stack.built";
+/// Service label with which a service that names no order replaces its tasks start-first
+/// [where it can](ServiceSpec::implies_start_first). `peer deploy` sets it.
+pub const START_FIRST_LABEL: &str = "com.peer.stack.prefers-start-first";
 /// Label of a version of a secret or config that `peer secret update` or `peer config update` has
 /// created. A release does not return to an earlier version, unless its file has changed.
 pub const ROTATED_LABEL: &str = "com.peer.rotated";

@@ -59,6 +59,8 @@ pub struct Gates {
     unfinished_hooks: BTreeSet<usize>,
     /// The steps with a hook, and all that they wait for, also indirectly.
     before_hooks: BTreeSet<usize>,
+    /// The steps whose services take over a route.
+    route_takers: BTreeSet<usize>,
     /// The services that have the same dependency share its wait.
     waits: BTreeMap<(usize, Dependency), Wait>,
 }
@@ -108,7 +110,9 @@ impl Gates {
             }
         }
 
+        let takers = release.steps.iter().flat_map(|step| &step.route_takers);
         Self {
+            route_takers: takers.map(|taker| *taker as usize).collect(),
             dependencies,
             with_hook: with_hook.iter().map(|position| (*position, None)).collect(),
             unfinished_hooks: with_hook,
@@ -247,7 +251,8 @@ impl Gates {
         let deployed = Deployed::find(&name, writer.cluster());
         let limits_attempts = deployed.is_some_and(|it| it.spec.task.restart.max_attempts > 0);
 
-        let mut readiness = readiness(dependency.condition, watch, latest);
+        let takes_route = self.route_takers.contains(&other);
+        let mut readiness = readiness(dependency.condition, takes_route, watch, latest);
         if matches!(readiness, Readiness::NotYet)
             && let Some(cause) = hopeless(dependency, watch, limits_attempts, now.since(since))
         {
@@ -293,7 +298,16 @@ fn goal(condition: Condition) -> &'static str {
 }
 
 /// Returns what the verdict on a dependency means for `condition`.
-fn readiness(condition: Condition, watch: &Watch, latest: &Observation) -> Readiness {
+///
+/// A dependent starts during the monitor period of a healthy dependency, whose later failure still
+/// fails the release. A service that `takes_route` must pass that period, because the route's old
+/// service gives it up.
+fn readiness(
+    condition: Condition,
+    takes_route: bool,
+    watch: &Watch,
+    latest: &Observation,
+) -> Readiness {
     if let Standing::Failed(verdict) = &latest.standing {
         return Readiness::Never(verdict.to_api().cause);
     }
@@ -307,6 +321,7 @@ fn readiness(condition: Condition, watch: &Watch, latest: &Observation) -> Readi
             return Readiness::Never("no node meets its placement rules".to_owned());
         }
         (Workload::Tasks, Condition::Started) => watch.has_converged || latest.has_started,
+        (_, Condition::Healthy) if latest.is_healthy && !takes_route => true,
         (_, Condition::Started | Condition::Healthy) => watch.has_converged,
         (_, Condition::Completed) => has_converged && latest.is_complete,
     };

@@ -17,7 +17,9 @@ use peer_model::services::Service;
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::stacks::Failure;
+use peer_model::tasks::TaskPhase;
 use peer_model::time::Now;
+use std::collections::BTreeSet;
 
 /// A service in one round.
 pub struct Observation {
@@ -25,6 +27,9 @@ pub struct Observation {
     pub hook: Hook,
     /// True if the container of an up-to-date task has started. It need not be ready.
     pub has_started: bool,
+    /// True if each slot has only an up-to-date task, which has passed its health check at the
+    /// first attempt. Their monitor period need not have ended.
+    pub is_healthy: bool,
     /// True if all tasks have exited successfully.
     pub is_complete: bool,
     pub workload: Workload,
@@ -83,6 +88,7 @@ impl Observer<'_> {
             standing: Standing::Overridden,
             hook: Hook::Passed,
             has_started: false,
+            is_healthy: false,
             is_complete: false,
             workload: Workload::Tasks,
             awaits_conversion: false,
@@ -127,10 +133,33 @@ impl Observer<'_> {
         // During an automatic rollback, the tasks of the earlier revision count as up to date.
         let is_rejected = service.rejection.is_some() && !is_restored;
         observation.has_started = !is_rejected && cluster.has_started_task(service);
+        observation.is_healthy = observation.has_started
+            && observation.hook == Hook::Passed
+            && !observation.awaits_conversion
+            && self.count_healthy_slots(service) == Some(progress.slots as usize);
         if progress.slots == 0 && observation.workload == Workload::Tasks {
             observation.workload = Workload::Nothing;
         }
         observation
+    }
+
+    /// Returns the number of slots with a live task, or `None` unless all those tasks are healthy.
+    fn count_healthy_slots(&self, service: &Service) -> Option<usize> {
+        let store = &self.cluster.store;
+
+        let mut slots = BTreeSet::new();
+        for task in store.tasks_of(service.id).filter(|it| it.desired.is_live()) {
+            let status = store.status_of(task)?;
+
+            // Without a health check, only the monitor period gives a program time to start.
+            let has_check = status.open_ports.is_none();
+            let is_ready = status.phase == TaskPhase::Running && status.past_attempts.is_empty();
+            if !has_check || !is_ready || !self.cluster.is_up_to_date(task, service.current) {
+                return None;
+            }
+            slots.insert(task.slot);
+        }
+        Some(slots.len())
     }
 
     /// Returns true if the service's latest change is `revision`, or keeps what that one does.

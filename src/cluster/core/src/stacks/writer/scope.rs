@@ -10,6 +10,7 @@ use crate::io::{RequestError, StackError};
 use peer_api_types::{EarlierSpec, ManifestService, ServiceSpec, WriteScope};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::{Sealing, merge_specs};
+use peer_model::stacks::START_FIRST_LABEL;
 
 impl Writer<'_> {
     /// Returns the spec that `entry` gives its service, with resolved references.
@@ -23,6 +24,8 @@ impl Writer<'_> {
 
         if let WriteScope::ChangesSince(earlier) = &entry.scope {
             spec = self.with_changes_since(earlier, &spec)?;
+        } else if entry.prefers_start_first {
+            imply_start_first(&mut spec);
         }
 
         // A field that only becomes sealed must not replace a task.
@@ -102,4 +105,16 @@ fn comparable(spec: &ServiceSpec) -> Result<ServiceSpec, RequestError> {
     let mut spec = spec.clone();
     Sealing::default().write_to(&mut spec);
     api_spec(&canonical_json(&spec)?.0)
+}
+
+/// Gives `spec` the label for an implied order, unless that would have no effect.
+fn imply_start_first(spec: &mut ServiceSpec) {
+    let mut labelled = spec.clone();
+    let labels = labelled.labels_mut();
+    labels.insert(START_FIRST_LABEL.to_owned(), true.to_string());
+
+    let parsed = peer_model::spec::parse_without_files(labelled.clone());
+    if parsed.is_ok_and(|it| it.update.is_order_implied || it.rollback.is_order_implied) {
+        *spec = labelled;
+    }
 }

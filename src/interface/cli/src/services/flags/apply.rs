@@ -41,8 +41,13 @@ impl ServiceFlags {
             spec.endpoint_spec.get_or_insert_default().mode = Some(mode.into());
         }
 
-        self.update_config().apply(&mut spec.update_config);
-        self.rollback_config().apply(&mut spec.rollback_config);
+        // A service of `peer deploy` keeps its implied order if another setting changes.
+        let has_implied_order = spec.label(peer_model::stacks::START_FIRST_LABEL).is_some();
+        let order = (!has_implied_order).then_some(UpdateOrder::StopFirst);
+        self.update_config()
+            .apply(&mut spec.update_config, order.clone());
+        self.rollback_config()
+            .apply(&mut spec.rollback_config, order);
         Ok(())
     }
 
@@ -340,7 +345,7 @@ struct RolloutFlags<'a> {
 }
 
 impl RolloutFlags<'_> {
-    fn apply(&self, config: &mut Option<UpdateConfig>) {
+    fn apply(&self, config: &mut Option<UpdateConfig>, default_order: Option<UpdateOrder>) {
         // None of these flags was given.
         if *self == RolloutFlags::default() {
             return;
@@ -352,7 +357,7 @@ impl RolloutFlags<'_> {
             failure_action: Some(FailureAction::Pause),
             monitor: Some(5 * SECOND),
             max_failure_ratio: Some(0.into()),
-            order: Some(UpdateOrder::StopFirst),
+            order: default_order,
             ..Default::default()
         });
 

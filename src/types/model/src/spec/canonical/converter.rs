@@ -11,6 +11,7 @@ use crate::spec::error::MAX_WARNINGS;
 use crate::spec::json_cursor::quoted;
 use crate::spec::schema::{Field, Kind, Matching, Presence, SERVICE_SPEC};
 use crate::spec::{SpecError, SwarmError};
+use crate::stacks::START_FIRST_LABEL;
 use peer_api_types::{Warning, WarningCode};
 use serde_json::{Map, Value, json};
 use std::fmt::{self, Write};
@@ -44,6 +45,7 @@ impl Converter {
 
         let mut spec = self.convert(&[&input], SERVICE_SPEC)?;
         apply_related_defaults(&mut spec);
+        keep_orders_unnamed(&input, &mut spec);
 
         let outer = &spec["Networks"];
         let inner = &spec["TaskTemplate"]["Networks"];
@@ -329,4 +331,28 @@ fn expected(kind: Kind) -> &'static str {
         Kind::List(_) => "a list",
         Kind::TextMap | Kind::Struct(_) | Kind::Discarded => "an object",
     }
+}
+
+/// Removes the default from each `Order` that `input` does not name, if the service may have an
+/// implied one.
+fn keep_orders_unnamed(input: &Input, spec: &mut Value) {
+    if spec["Labels"].get(START_FIRST_LABEL).is_none() {
+        return;
+    }
+
+    for config in ["UpdateConfig", "RollbackConfig"] {
+        let mut orders = named(input, config).flat_map(|config| named(config, "Order"));
+        let is_named =
+            orders.any(|it| matches!(it, Input::Scalar(Value::String(text)) if !text.is_empty()));
+
+        if !is_named && let Some(Value::Object(fields)) = spec.get_mut(config) {
+            fields.remove("Order");
+        }
+    }
+}
+
+/// Iterates over the values that `object` has for a key.
+fn named<'a>(object: &'a Input, key: &'a str) -> impl Iterator<Item = &'a Input> {
+    let members = object.members().iter();
+    members.filter_map(move |(name, value)| name.eq_ignore_ascii_case(key).then_some(value))
 }

@@ -4,7 +4,9 @@
 
 use crate::spec::error::Findings;
 use crate::spec::json_cursor::JsonCursor;
-use crate::spec::{FailureAction, Order, RestartCondition, RestartPolicy, SpecError, UpdateConfig};
+use crate::spec::{
+    FailureAction, Order, RestartCondition, RestartPolicy, ServiceSpec, SpecError, UpdateConfig,
+};
 use std::time::Duration;
 
 /// Parses `TaskTemplate.RestartPolicy`.
@@ -50,6 +52,25 @@ pub(super) fn parse_rollback_config(
     }
 
     Ok(config)
+}
+
+/// Gives `spec` the [implied](ServiceSpec::implies_start_first) order where `root` names none. A
+/// stop-first in one config shows that two tasks must not overlap, so it applies to both.
+pub(super) fn imply_order(root: &JsonCursor<'_>, spec: &mut ServiceSpec) {
+    let named = ["UpdateConfig", "RollbackConfig"].map(|it| root.field(it).field("Order").text());
+    if named.contains(&"stop-first") || !spec.implies_start_first() {
+        return;
+    }
+
+    for (order, config) in named
+        .into_iter()
+        .zip([&mut spec.update, &mut spec.rollback])
+    {
+        if order.is_empty() {
+            config.order = Some(Order::StartFirst);
+            config.is_order_implied = true;
+        }
+    }
 }
 
 /// Parses an update or rollback config. As in Docker, `Parallelism` is 1 if the whole config is
