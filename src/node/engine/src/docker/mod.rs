@@ -26,6 +26,7 @@ mod destination;
 mod directories;
 pub mod dns;
 mod drift;
+mod early_checks;
 mod errors;
 mod events;
 mod fencing;
@@ -102,6 +103,7 @@ struct Inner {
     cache: observe::InspectionCache,
     container_rules: container_rules::InstalledRules,
     rule_retries: container_rules::Retries,
+    early_checks: early_checks::EarlyChecks,
     exits: events::ExitTracker,
     drift: drift::DriftTracker,
     pulls: pull::PullCache,
@@ -145,6 +147,7 @@ impl DockerEngine {
             cache: observe::InspectionCache::default(),
             container_rules: tokio::sync::Mutex::default(),
             rule_retries: Mutex::default(),
+            early_checks: early_checks::EarlyChecks::default(),
             exits: events::ExitTracker::default(),
             drift: drift::DriftTracker::default(),
             pulls: pull::PullCache::default(),

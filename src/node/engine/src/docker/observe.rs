@@ -30,7 +30,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 pub(super) use cache::InspectionCache;
-pub(super) use convert::{is_running, probe_target, sandbox, started_at};
+pub(super) use convert::{
+    awaits_check_after_pause, is_running, probe_target, retries_of, sandbox, started_at,
+};
 
 /// Timeout for the response headers of a list or the event stream. They normally arrive
 /// immediately.
@@ -109,6 +111,7 @@ impl DockerEngine {
             }
         }
 
+        self.apply_early_checks(&mut containers);
         containers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(containers)
     }
@@ -252,7 +255,7 @@ fn running(state: &ContainerState) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::convert::{address, awaits_check_after_pause, parse_health, parse_time, state};
+    use super::convert::{address, parse_health, parse_time, state};
     use super::*;
     use bollard::models::{
         ContainerState as DockerState, ContainerStateStatusEnum as Status, EndpointSettings,

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(in crate::docker) struct InspectionCache {
     state: Mutex<CacheState>,
-    /// Notified when an inspection completes after its list has returned.
+    /// Notified when an inspection or an early check completes after its list has returned.
     pub(in crate::docker) late_result: Notify,
 }
 

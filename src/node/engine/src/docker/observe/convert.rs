@@ -7,8 +7,8 @@ use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status,
-    ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
-    MountPoint, PortBinding,
+    ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings, HealthConfig,
+    HealthStatusEnum, MountPoint, PortBinding,
 };
 use peer_model::engine::{BoundPort, ContainerOwner, ContainerState, Health, ObservedContainer};
 use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
@@ -161,7 +161,7 @@ pub(super) fn parse_health(status: &str) -> Health {
 
 /// Returns true if a container counts as unhealthy although too few of its checks have failed. The
 /// engine sets that status when it pauses a container, and keeps it until a check succeeds.
-pub(super) fn awaits_check_after_pause(inspect: &ContainerInspectResponse) -> bool {
+pub(in crate::docker) fn awaits_check_after_pause(inspect: &ContainerInspectResponse) -> bool {
     let Some(docker) = &inspect.state else {
         return false;
     };
@@ -177,10 +177,14 @@ pub(super) fn awaits_check_after_pause(inspect: &ContainerInspectResponse) -> bo
         .config
         .as_ref()
         .and_then(|config| config.healthcheck.as_ref());
-    let retries = check
-        .and_then(|check| check.retries)
-        .filter(|retries| *retries > 0);
-    failures.is_some_and(|failures| failures < retries.unwrap_or(DEFAULT_HEALTH_RETRIES))
+    let retries = check.map_or(DEFAULT_HEALTH_RETRIES, retries_of);
+    failures.is_some_and(|failures| failures < retries)
+}
+
+/// Returns the number of failed checks after which a container is unhealthy.
+pub(in crate::docker) fn retries_of(check: &HealthConfig) -> i64 {
+    let retries = check.retries.filter(|retries| *retries > 0);
+    retries.unwrap_or(DEFAULT_HEALTH_RETRIES)
 }
 
 /// Returns the ports that are bound on the node, except on the IPv6 wildcard address. Some engines
