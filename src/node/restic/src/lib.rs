@@ -167,13 +167,18 @@ impl Restic {
             .flat_map(|group| group.remove.iter().flatten())
             .map(|listed| listed.id.as_str())
             .filter(|id| *id != newest)
-            .take(MAX_FORGOTTEN)
             .collect();
-        if expired.is_empty() {
+        self.remove(&expired).await
+    }
+
+    /// Removes the snapshots with these ids, or the first thousand of them.
+    pub async fn remove(&self, ids: &[&str]) -> Result<(), Error> {
+        if ids.is_empty() {
             return Ok(());
         }
 
-        self.run_locked(&[&["forget"], &expired[..]].concat()).await
+        let ids = &ids[..ids.len().min(MAX_FORGOTTEN)];
+        self.run_locked(&[&["forget"], ids].concat()).await
     }
 
     /// Verifies the repository's structure, and with `read_data` all of its data.

@@ -4,10 +4,13 @@ use peer_model::spec::Consistency;
 use peer_model::stacks::is_valid_stack_name;
 use peer_model::time::WallTime;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 
 /// The host of all snapshots. It is constant, because volumes move between nodes.
 pub const HOST: &str = "peer";
 const CLUSTER_PATH: &str = "/cluster.json";
+/// The start of the path of an image, which its id follows. A volume's path always has a dot.
+const IMAGE_PATH: &str = "/image-";
 /// The length of an id in restic's own tables.
 const SHORT_ID_CHARS: usize = 8;
 
@@ -16,8 +19,10 @@ const SHORT_ID_CHARS: usize = 8;
 pub enum Content {
     /// The archive or the dump of the volume with this name.
     Volume(String),
-    /// The cluster's own backup.
-    Cluster,
+    /// The cluster's own backup, which needs the images with these ids.
+    Cluster(BTreeSet<String>),
+    /// The archive of the pushed image with this id.
+    Image(String),
 }
 
 /// Everything that peer records in a snapshot besides the data.
@@ -43,7 +48,8 @@ impl SnapshotLabels {
     /// Returns the path of the snapshot's file.
     pub(crate) fn path(&self) -> String {
         match (&self.content, self.consistency) {
-            (Content::Cluster, _) => CLUSTER_PATH.to_owned(),
+            (Content::Cluster(_), _) => CLUSTER_PATH.to_owned(),
+            (Content::Image(id), _) => format!("{IMAGE_PATH}{id}"),
             (Content::Volume(name), Consistency::Dump) => format!("/{name}.dump"),
             (Content::Volume(name), _) => format!("/{name}.tar"),
         }
@@ -62,7 +68,10 @@ impl SnapshotLabels {
 
     /// Returns all tags, separated by commas.
     pub(crate) fn tags(&self) -> String {
-        let tags = format!("{},started={}", self.retention_tags(), self.started.0);
+        let mut tags = format!("{},started={}", self.retention_tags(), self.started.0);
+        if let Content::Cluster(images) = &self.content {
+            tags.extend(images.iter().map(|id| format!(",image={id}")));
+        }
 
         // A label can have any value, and a comma would start another tag.
         match self.stack.as_deref().filter(|it| is_valid_stack_name(it)) {
@@ -113,10 +122,15 @@ impl Snapshot {
     pub(crate) fn parse(listed: Listed) -> Option<Self> {
         let path = listed.paths.first()?;
         let content = if path == CLUSTER_PATH {
-            Content::Cluster
-        } else {
-            let (name, _) = path.strip_prefix('/')?.rsplit_once('.')?;
+            let images = listed
+                .tags
+                .iter()
+                .filter_map(|it| it.strip_prefix("image="));
+            Content::Cluster(images.map(str::to_owned).collect())
+        } else if let Some((name, _)) = path.strip_prefix('/')?.rsplit_once('.') {
             Content::Volume(name.to_owned())
+        } else {
+            Content::Image(path.strip_prefix(IMAGE_PATH)?.to_owned())
         };
 
         let labels = SnapshotLabels {
@@ -139,7 +153,7 @@ impl Snapshot {
     pub fn volume(&self) -> Option<&str> {
         match &self.labels.content {
             Content::Volume(name) => Some(name),
-            Content::Cluster => None,
+            Content::Cluster(_) | Content::Image(_) => None,
         }
     }
 

@@ -3,6 +3,7 @@
 mod commands;
 mod dumps;
 mod faults;
+mod images;
 mod postgres;
 mod repositories;
 mod restores;

@@ -17,7 +17,7 @@ use peer_model::images::ImageRef;
 use peer_model::images::pushed::{PushedImage, normalize_name};
 use peer_operations::agent_handle::{as_current_client, current_limits};
 use peer_operations::discard_upload;
-use peer_operations::images::{ImageService, PushSource};
+use peer_operations::images::{ImageService, ImageUpload, PushSource};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -116,9 +116,21 @@ fn parse_name(text: &str) -> Result<String, ApiError> {
     Ok(normalize_name(text))
 }
 
-/// Handles `POST /peer/images/push`, which pushes an image of this node's engine.
+/// Handles `POST /peer/images/push`, which pushes the image `id` of this node's engine, or gives
+/// the pushed image `from` another name.
 pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
     let name = name_to_push(api, &call.query).await?;
+
+    if let Some(from) = call.query.text("from") {
+        service(api)?.engine_for_push()?;
+        let source = ImageRef::parse(from);
+        check_id("from", source.digest.unwrap_or_default())?;
+        if source.validate().is_err() || inspect_pushed(api, from).await.is_none() {
+            return Err(ApiError::not_found(format!("No such image: {from}")));
+        }
+        return start_push(api, name, PushSource::Pushed(from.to_owned()));
+    }
+
     let id = call.query.text("id").unwrap_or_default();
     let pinned = format!("{name}@{id}");
     check_id("id", id)?;
@@ -152,24 +164,23 @@ pub async fn known_layers(api: &Api, call: &ParsedRequest) -> ApiResult {
     let image: ImageLayers = request::json(&call.body)?;
 
     let engine = service(api)?.engine_for_push()?;
-    let known = match engine.find_base(&name, &image.layers).await {
-        Some(base) if may_reuse(api, &base.engine_id, &name).await? => KnownLayers {
-            base: base.engine_id,
-            count: base.known_layers,
-        },
-        _ => KnownLayers::default(),
+    let mut known = KnownLayers {
+        accepts_parts: true,
+        ..KnownLayers::default()
     };
+    if let Some(base) = engine.find_base(&name, &image.layers).await
+        && may_reuse(api, &base.engine_id, &name).await?
+    {
+        known.base = base.engine_id;
+        known.count = base.known_layers;
+    }
     response::ok(&known)
 }
 
 /// Checks that this node can accept an upload, and returns the image's name and its base.
-async fn check_upload(
-    api: &Api,
-    uri: &axum::http::Uri,
-) -> Result<(String, Option<BaseImage>), ApiError> {
+async fn check_upload(api: &Api, query: &Query) -> Result<(String, Option<BaseImage>), ApiError> {
     service(api)?.engine_for_push()?;
-    let query = Query::from_uri(uri)?;
-    let name = name_to_push(api, &query).await?;
+    let name = name_to_push(api, query).await?;
 
     let Ok(known_layers) = query.text("omitted").unwrap_or("0").parse::<usize>() else {
         return Err(ApiError::invalid_field(
@@ -198,7 +209,11 @@ async fn check_upload(
 /// compressed with gzip.
 pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    let (name, base) = match check_upload(api, &parts.uri).await {
+    let checking = async {
+        let query = Query::from_uri(&parts.uri)?;
+        Ok((check_upload(api, &query).await?, query))
+    };
+    let ((name, base), query) = match checking.await {
         Ok(checked) => checked,
         Err(error) => {
             task::spawn(discard_upload(crate::request::upload(body)));
@@ -212,7 +227,13 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
         let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
     }
 
-    start_push(api, name, PushSource::Upload(upload, base))
+    let upload = ImageUpload {
+        body: upload,
+        base,
+        size: query.text("size").and_then(|size| size.parse().ok()),
+        is_partial: query.text("partial") == Some("true"),
+    };
+    start_push(api, name, PushSource::Upload(upload))
 }
 
 /// Runs a push for as long as the client reads its response, which has one JSON object per line.

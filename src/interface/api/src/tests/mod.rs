@@ -214,7 +214,7 @@ impl Server {
             mesh: Arc::new(mesh),
             routers: Arc::new(FakeRouters),
             doctor: Arc::new(HealthyNodes),
-            backups: BackupContext::new(volumes.clone(), containers.clone()),
+            backups: BackupContext::new(volumes.clone(), containers.clone(), None),
             volumes,
             images: None,
             net: None,

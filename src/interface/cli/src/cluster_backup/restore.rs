@@ -145,7 +145,7 @@ fn select_snapshot<'a>(
 ) -> Result<&'a Snapshot, CliError> {
     let mut newest_by_cluster = BTreeMap::new();
     for snapshot in snapshots {
-        if snapshot.labels.content == Content::Cluster
+        if matches!(snapshot.labels.content, Content::Cluster(_))
             && id.is_none_or(|id| snapshot.id.starts_with(id))
         {
             newest_by_cluster.insert(&snapshot.labels.cluster, snapshot);

@@ -422,7 +422,11 @@ impl Startup {
             Arc::new(services.volumes.clone()),
             self.stop.clone(),
         );
-        let backups = BackupContext::new(volumes.clone(), containers.clone());
+        let backups = BackupContext::new(
+            volumes.clone(),
+            containers.clone(),
+            Some(services.images.clone()),
+        );
 
         ApiDependencies {
             logs: Arc::new(services.logs.clone()),

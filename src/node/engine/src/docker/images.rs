@@ -162,11 +162,17 @@ impl DockerEngine {
 
     /// Gives a pinned image its local tag. Returns false if the engine does not have the image.
     pub async fn tag_if_present(&self, pinned: &str) -> Result<bool, OpError> {
+        self.tag_as(pinned, pinned).await
+    }
+
+    /// Gives the pinned image `source` the local tag of `pinned`, which has the same digest. Returns
+    /// false if the engine does not have `source`.
+    pub async fn tag_as(&self, source: &str, pinned: &str) -> Result<bool, OpError> {
         let Some(ImageInspect {
             id: Some(id),
             repo_tags,
             ..
-        }) = self.inspect_pinned(pinned).await?
+        }) = self.inspect_pinned(source).await?
         else {
             return Ok(false);
         };

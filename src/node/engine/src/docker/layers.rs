@@ -124,10 +124,12 @@ impl DockerEngine {
             .await
             .map_err(|error| to_op_error(&error))?;
 
-        // The latest version of the same image is the most likely base.
+        // The latest version of the same image is the most likely base. One whose blobs are known
+        // spares the containerd store an export.
         candidates.sort_by_cached_key(|candidate| {
             Reverse((
                 has_repository_of(&candidate.repo_tags, image),
+                self.inner.layer_blobs.get(&candidate.id).is_some(),
                 candidate.created,
             ))
         });

@@ -9,6 +9,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod content;
+mod files;
 mod gzip;
 pub(crate) mod oci;
 mod pack;
@@ -16,6 +17,7 @@ mod tar_stream;
 
 pub use archive::image_id;
 pub use content::{ContentFiles, ContentImage, PackError, has_files};
+pub use files::{LayerFile, pack_files};
 pub use gzip::decompress;
 pub use pack::pack;
 

@@ -8,9 +8,7 @@
 use super::gzip::compress;
 use super::tar_stream::{ArchiveReader, ArchiveWriter, missing_file_error};
 use super::{ImageArchive, ImageError};
-use futures_util::{StreamExt, future, stream};
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::mpsc;
 
 /// The size of the largest file that is kept in memory.
 const MAX_KEPT_FILE_BYTES: u64 = 4 * 1024 * 1024;
@@ -27,14 +25,8 @@ where
         return Ok(compress(export()?));
     }
 
-    let (output, mut parts) = mpsc::channel(1);
-    let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
-
-    // The writer runs while the stream is polled, and adds only its error to the stream.
-    let writing = write_missing_files(export, known_layers, ArchiveWriter { output });
-    let failure = stream::once(writing).filter_map(|result| future::ready(result.err().map(Err)));
-
-    Ok(compress(stream::select(parts, failure).boxed()))
+    let writing = |writer| write_missing_files(export, known_layers, writer);
+    Ok(compress(ArchiveWriter::stream(writing)))
 }
 
 async fn write_missing_files<F>(
@@ -118,6 +110,7 @@ async fn copy_files(
 mod tests {
     use super::*;
     use crate::images::decompress;
+    use futures_util::{StreamExt, stream};
     use hyper::body::Bytes;
     use tar::{EntryType, Header};
 

@@ -4,7 +4,7 @@
 //! names the files of the config and of the layers. It may be the last file.
 
 use super::{ImageArchive, ImageError};
-use futures_util::StreamExt;
+use futures_util::{StreamExt, future, stream};
 use hyper::body::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -232,6 +232,20 @@ pub(super) struct ArchiveWriter {
 }
 
 impl ArchiveWriter {
+    /// Returns the archive that `write` produces while the result is polled.
+    pub fn stream<F>(write: impl FnOnce(Self) -> F) -> ImageArchive<'static>
+    where
+        F: Future<Output = Result<(), ImageError>> + Send + 'static,
+    {
+        let (output, mut parts) = mpsc::channel(1);
+        let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
+
+        // The writer adds only its error to the stream.
+        let writing = stream::once(write(Self { output }));
+        let failure = writing.filter_map(|result| future::ready(result.err().map(Err)));
+        stream::select(parts, failure).boxed()
+    }
+
     /// Writes a whole file.
     pub async fn write_file(&mut self, name: &str, content: Vec<u8>) -> Result<(), ImageError> {
         let size = content.len() as u64;

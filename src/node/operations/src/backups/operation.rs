@@ -15,6 +15,7 @@
 //! service's command that runs in its task after a backup.
 
 mod archives;
+mod cluster;
 mod dumps;
 
 use super::command_error::CommandError;
@@ -25,11 +26,12 @@ use crate::volumes::transfer::{check_not_lost, find_source};
 use crate::volumes::{Endpoint, VolumeError};
 use peer_core::io::RequestError;
 use peer_core::view::{AssignedOperation, Snapshots};
-use peer_model::backups::{BackupJob, Job, OperationOutcome, Stored, Target};
+use peer_model::backups::{BackupJob, Job, OperationOutcome, Retention, Stored, Target};
 use peer_model::spec::Consistency;
 use peer_model::units::format_duration;
 use peer_model::volumes::standby::CopyId;
 use peer_restic::{Content, Restic, SnapshotLabels, Upload};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -50,6 +52,8 @@ enum OperationError {
     LiveCopy(VolumeError),
     #[error("the {0} failed: {1}")]
     Command(&'static str, CommandError),
+    #[error("the state is stored, but not the image {0}: {1}")]
+    Image(String, crate::images::ImageBackupError),
     #[error(transparent)]
     Restic(#[from] peer_restic::Error),
     #[error(transparent)]
@@ -125,6 +129,9 @@ impl<'a> OperationRun<'a> {
     pub async fn run(mut self) -> OperationOutcome {
         let result = match &self.assigned.operation.job {
             Job::PostCommand(job) => self.cancellable(self.repeat_post_command(job)).await,
+            Job::Backup(job) if matches!(job.targets[..], [Target::Cluster(_)]) => {
+                self.back_up_cluster(job).await
+            }
             Job::Backup(job) => self.back_up(job).await,
             Job::Check { prune, read_data } => {
                 self.cancellable(self.check(*prune, *read_data)).await
@@ -194,10 +201,7 @@ impl<'a> OperationRun<'a> {
         });
 
         // The dump comes first, so that every file that it refers to is in the later copies.
-        if matches!(job.targets[..], [Target::Cluster(_)]) {
-            self.cancellable(self.write_cluster(&mut dumps.uploads))
-                .await?;
-        } else if !dumps.uploads.is_empty() {
+        if !dumps.uploads.is_empty() {
             self.cancellable(self.write_dump(job, &mut dumps.uploads))
                 .await?;
         }
@@ -366,6 +370,10 @@ impl<'a> OperationRun<'a> {
 
         for Confirmed { labels, stored } in confirmed {
             restic.forget(labels, keep, &stored.id).await?;
+
+            if matches!(labels.content, Content::Cluster(_)) && keep != Retention::ALL {
+                cluster::remove_unused_images(labels, restic).await?;
+            }
         }
         Ok(())
     }
@@ -374,6 +382,6 @@ impl<'a> OperationRun<'a> {
 fn content_of(target: &Target) -> Content {
     match target {
         Target::Volume(name) => Content::Volume(name.clone()),
-        Target::Cluster(_) => Content::Cluster,
+        Target::Cluster(_) => Content::Cluster(BTreeSet::new()),
     }
 }

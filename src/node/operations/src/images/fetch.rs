@@ -69,7 +69,14 @@ impl PeerImages for ImageService {
                 image: pinned,
                 progress,
             };
-            fetch.run().await
+            let fetched = fetch.run().await;
+
+            if matches!(fetched, Err(ImageError::NoSource))
+                && let Some(version) = self.pushed_version(pinned).await
+            {
+                return self.restore(pinned, &version, engine, progress).await;
+            }
+            fetched
         })
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! - `push` copies a new image to a few nodes, and then writes its record.
 //! - `fetch` gets an image for a task from any node that has it.
+//! - `backup` stores images in a repository, and reads those that no node has.
 //! - `resolver` finds the digest that a tag stands for.
 //! - [`registry`] reads the configuration of an image that no node has pulled.
 //! - `spare` keeps a second copy of each image that tasks run.
@@ -18,8 +19,8 @@
 //! A receiver takes an image's id only from a record or from a full node, and verifies the archive
 //! against it. The source itself therefore needs no trust.
 
+mod backup;
 mod fetch;
-mod kept_upload;
 mod protocol;
 mod push;
 pub mod registry;
@@ -28,7 +29,8 @@ mod server;
 mod spare;
 pub mod traffic;
 
-pub use push::PushSource;
+pub use backup::ImageBackupError;
+pub use push::{ImageUpload, PushSource};
 pub use resolver::ImageResolver;
 
 use crate::agent_handle::AgentHandle;

@@ -1,7 +1,7 @@
 //! Protocol for copying images between nodes, with one QUIC stream per request.
 //!
 //! The client sends a [`Request`], and the server sends a [`Response`]. An archive follows
-//! [`Response::Ready`] or [`Response::Accepted`] as a gzip stream, without frames. The receiver
+//! [`Response::Ready`] or [`Response::Accepted`] without frames, plain or as a gzip stream. The receiver
 //! verifies the image itself.
 
 use super::traffic;
@@ -46,7 +46,7 @@ impl Protocol for ImageProtocol {
     type Response = Response;
 }
 
-/// The first message of a client. Each image reference has a digest.
+/// The first message of a client. An image reference normally has a digest.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Requests [`Response::Found`].
@@ -56,6 +56,9 @@ pub(super) enum Request {
     /// Offers an image whose digest is its id. After [`Response::Accepted`], the client sends the
     /// archive. The last response is [`Response::Stored`]. The server then keeps the image until
     /// the client closes the stream. Only a full node may send this.
+    ///
+    /// The relay of an upload has no digest, because its id is not known yet. An agent before
+    /// version 7 denies that.
     Write {
         image: String,
         size: u64,

@@ -4,33 +4,35 @@
 //! has already made are unused images, which the cleanup removes.
 
 mod copying;
+mod destination;
+mod upload;
 
-use super::kept_upload::KeptUpload;
-use super::protocol::RECEIVE_TIMEOUT;
+pub use upload::ImageUpload;
+
+use super::ImageService;
 use super::traffic::ByteCounter;
-use super::{ImageService, traffic};
-use crate::{OperationError, Upload};
-use copying::{Copying, Destination};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use crate::OperationError;
+use copying::Copying;
+use destination::Destination;
+use futures_util::{StreamExt, TryStreamExt};
 use peer_api_types::{PushProgress, PushResult, Warnings};
 use peer_core::io::Request as CoreRequest;
 use peer_engine::DockerEngine;
-use peer_engine::images::{BaseImage, ImageArchive, ImageDetails, ImageError, decompress};
+use peer_engine::images::{ImageDetails, ImageError};
 use peer_io_util::clock::Clock;
+use peer_model::images::ImageRef;
 use peer_model::images::pushed::ImageVersion;
-use std::io;
 use tokio::sync::watch;
-use tokio::time::timeout;
-
-/// The size limit for an upload after it is unpacked.
-const MAX_UPLOAD_BYTES: u64 = 128 * 1024 * 1024 * 1024;
+use upload::MAX_UPLOAD_BYTES;
 
 /// Where a push gets its image.
 pub enum PushSource {
     /// The image in this node's engine, with the engine's own id.
     Engine(String, ImageDetails),
-    /// An archive from the client, which omits the layers of the base.
-    Upload(Upload, Option<BaseImage>),
+    /// The result of an earlier push, with its digest.
+    Pushed(String),
+    /// An archive from the client.
+    Upload(ImageUpload),
 }
 
 /// An image that a push has stored on this node.
@@ -40,7 +42,8 @@ struct StoredImage {
     id: String,
     /// The compressed bytes that the client has sent.
     uploaded_bytes: u64,
-    upload: KeptUpload,
+    /// How many of them this node has passed on, to all nodes together.
+    relayed_bytes: u64,
 }
 
 impl ImageService {
@@ -72,8 +75,18 @@ impl ImageService {
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
 
-        let image = store_locally(engine, name, source, progress).await?;
+        let is_partial = matches!(&source, PushSource::Upload(upload) if upload.is_partial);
+        let image = self.store_locally(engine, name, source, progress).await?;
         let reference = format!("{name}@{}", image.id);
+        if is_partial {
+            return Ok(PushResult {
+                reference,
+                uploaded_bytes: image.uploaded_bytes,
+                copied_bytes: image.relayed_bytes,
+                ..PushResult::default()
+            });
+        }
+
         let completing = self.copy_and_record(engine, name, image, host, progress);
         engine.keep_image_during(&reference, completing).await
     }
@@ -104,12 +117,11 @@ impl ImageService {
             reference: &reference,
             engine_id: &engine_id,
             size: details.size,
-            upload: &image.upload,
             progress,
             sent: ByteCounter::new(),
         };
         let destinations = copying.run().await?;
-        let copied_bytes = copying.sent.get();
+        let copied_bytes = image.relayed_bytes + copying.sent.get();
 
         let mut nodes = vec![self.node];
         let mut hosts = vec![host];
@@ -160,69 +172,60 @@ impl ImageService {
             warnings: Warnings::never_null(receipt.warnings),
         })
     }
-}
 
-/// Gives the image its local tag in this node's engine.
-async fn store_locally(
-    engine: &DockerEngine,
-    name: &str,
-    source: PushSource,
-    progress: &watch::Sender<PushProgress>,
-) -> Result<StoredImage, ImageError> {
-    let mut image = StoredImage::default();
-
-    let (archive, base) = match source {
-        PushSource::Engine(_, ImageDetails { id: Some(id), .. }) => {
-            engine.tag_if_present(&format!("{name}@{id}")).await?;
-            return Ok(StoredImage { id, ..image });
-        }
-        // In the containerd store, only the archive has the id.
-        PushSource::Engine(engine_id, _) => (engine.save_image(&engine_id)?, None),
-        PushSource::Upload(upload, base) => {
-            // An upload without a base can be any archive, also one with further images.
-            if let Some(base) = &base {
-                image.upload = KeptUpload::new(base.known_layers);
+    /// Gives the image its local tag in this node's engine.
+    async fn store_locally(
+        &self,
+        engine: &DockerEngine,
+        name: &str,
+        source: PushSource,
+        progress: &watch::Sender<PushProgress>,
+    ) -> Result<StoredImage, OperationError> {
+        let id = match source {
+            PushSource::Upload(upload) => return upload.store(name, self, engine, progress).await,
+            PushSource::Engine(engine_id, details) => {
+                name_own_image(engine, &engine_id, details, name, progress).await?
             }
-
-            let packed = upload_archive(upload).inspect_ok(|part| {
-                image.uploaded_bytes += part.len() as u64;
-                image.upload.append(part);
-                traffic::RECEIVED.add(part.len());
-            });
-            (decompress(packed.boxed()), base)
-        }
-    };
-
-    let archive = archive
-        .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
-    // `None` means that no id is expected: the archive itself determines it.
-    let loaded = engine
-        .load_image(name, None, archive.boxed(), MAX_UPLOAD_BYTES, base.as_ref())
-        .await;
-
-    // The omitted layers may be the cause, so the client should upload the whole image.
-    if loaded.is_err() && base.is_some() {
-        progress.send_modify(|progress| progress.needs_all_layers = true);
-    }
-
-    Ok(StoredImage {
-        id: loaded?,
-        ..image
-    })
-}
-
-/// Returns the client's archive. The client's engine may take long to produce the first part.
-fn upload_archive(upload: Upload) -> ImageArchive<'static> {
-    let start = (upload, peer_model::limits::PULL_TIMEOUT);
-    let parts = stream::try_unfold(start, |(mut upload, max_wait)| async move {
-        let received = match timeout(max_wait, upload.try_next()).await {
-            Ok(received) => received,
-            Err(elapsed) => Err(io::Error::other(elapsed)),
+            PushSource::Pushed(pinned) => name_pushed_image(engine, &pinned, name).await?,
         };
 
-        let part = received
-            .map_err(|error| ImageError::Transfer(format!("the upload failed: {error}")))?;
-        Ok(part.map(|part| (part, (upload, RECEIVE_TIMEOUT))))
-    });
-    parts.boxed()
+        Ok(StoredImage {
+            id,
+            ..StoredImage::default()
+        })
+    }
+}
+
+/// Gives an image of the engine the local tag for `name`, and returns the image's id.
+async fn name_own_image(
+    engine: &DockerEngine,
+    engine_id: &str,
+    details: ImageDetails,
+    name: &str,
+    progress: &watch::Sender<PushProgress>,
+) -> Result<String, ImageError> {
+    if let Some(id) = details.id {
+        engine.tag_if_present(&format!("{name}@{id}")).await?;
+        return Ok(id);
+    }
+
+    // In the containerd store, only the archive has the id.
+    let archive = engine
+        .save_image(engine_id)?
+        .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
+    let loading = engine.load_image(name, None, archive.boxed(), MAX_UPLOAD_BYTES, None);
+    loading.await
+}
+
+/// Like [`name_own_image`], for the pushed image `pinned`, which this node may have to fetch.
+async fn name_pushed_image(
+    engine: &DockerEngine,
+    pinned: &str,
+    name: &str,
+) -> Result<String, ImageError> {
+    let id = ImageRef::parse(pinned).version();
+
+    engine.ensure_spare_image(pinned, None).await?;
+    engine.tag_as(pinned, &format!("{name}@{id}")).await?;
+    Ok(id.to_owned())
 }

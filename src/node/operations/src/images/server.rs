@@ -136,7 +136,8 @@ impl ImageService {
 
         // The reference becomes part of the path of a request to the engine.
         let reference = ImageRef::parse(image);
-        if reference.validate().is_err() || reference.local_tag().is_none() {
+        let is_relay = matches!(request, Request::Write { .. }) && reference.digest.is_none();
+        if reference.validate().is_err() || (reference.local_tag().is_none() && !is_relay) {
             return false;
         }
 
@@ -223,6 +224,11 @@ async fn accept_push(
     }
     respond(server, Response::Stored).await?;
 
+    // After a relay, the same node offers the image again with its digest.
+    if ImageRef::parse(image).digest.is_none() {
+        return Ok(());
+    }
+
     // The cluster has no record of the image yet, so nothing else protects the copy from removal.
     // Keep it until the push ends and closes the stream.
     let push_ended = timeout(transfer_timeout(size), server.stream.writer_mut().stopped());
@@ -238,7 +244,8 @@ async fn store_image(
     layers: &[String],
     server: &mut Server<ImageProtocol>,
 ) -> Result<(), ImageError> {
-    if engine.tag_if_present(image).await? {
+    let expected_id = ImageRef::parse(image).digest;
+    if expected_id.is_some() && engine.tag_if_present(image).await? {
         return Ok(());
     }
 
@@ -248,7 +255,6 @@ async fn store_image(
     respond(server, Response::Accepted { known_layers }).await?;
 
     let archive = receive_archive(&mut server.stream, size);
-    let expected_id = ImageRef::parse(image).digest;
     engine
         .load_image(
             image,

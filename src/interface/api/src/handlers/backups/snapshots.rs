@@ -229,6 +229,8 @@ impl Listing {
 
         let restic = Restic::new(repository.access).await?;
         let mut snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
+        snapshots
+            .retain(|snapshot| !matches!(snapshot.labels.content, peer_restic::Content::Image(_)));
         if let Some(territory) = &territory {
             snapshots.retain(|snapshot| is_own(snapshot, territory));
         }

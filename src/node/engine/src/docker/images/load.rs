@@ -35,11 +35,7 @@ impl DockerEngine {
         base: Option<&BaseImage>,
     ) -> Result<String, ImageError> {
         let known_layers = base.map_or(0, |base| base.known_layers);
-        // The containerd store needs a manifest that names the blobs of the omitted layers too.
-        let containerd_base = match base {
-            Some(base) if uses_containerd_store(&self.system_info().await?) => Some(base),
-            _ => None,
-        };
+        let uses_containerd = uses_containerd_store(&self.system_info().await?);
 
         // The archive flows through the filter into the engine, while `loading` is polled.
         let download = self.begin_download().await;
@@ -57,9 +53,12 @@ impl DockerEngine {
             let files = filter
                 .copy_image(archive, max_bytes, expected_id, known_layers)
                 .await?;
-            let manifest = match containerd_base {
+
+            // The containerd store needs a manifest that names the blobs of the omitted layers too.
+            let manifest = match base {
+                _ if !uses_containerd => None,
                 Some(base) => Some(files.manifest(&self.layer_blobs(&base.engine_id).await?)),
-                None => None,
+                None => Some(files.manifest(&[])),
             };
             Ok::<_, ImageError>((files, manifest))
         };

@@ -1,32 +1,13 @@
-//! The dumps of a backup: the output of a dump command, or the cluster's state.
+//! The dumps of a backup, which are the output of a dump command.
 
 use super::{OperationError, OperationRun};
 use crate::backups::command::TaskCommand;
 use crate::backups::container::TaskContainer;
 use futures_util::future::select_all;
 use peer_model::backups::BackupJob;
-use peer_model::limits::MAX_BACKUP_BYTES;
 use peer_restic::Upload;
 
 impl OperationRun<'_> {
-    pub(super) async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
-        let plaintext = peer_cluster_backup::encode(
-            &self
-                .context
-                .agent
-                .query(|core| core.query().backup())
-                .await??,
-        )?;
-        if plaintext.len() > MAX_BACKUP_BYTES {
-            return Err(peer_cluster_backup::BackupError::TooLarge.into());
-        }
-
-        for upload in uploads {
-            upload.write(&plaintext).await?;
-        }
-        Ok(())
-    }
-
     /// Runs the dump command once, and stores its output for each volume that it stands for.
     pub(super) async fn write_dump(
         &self,
