@@ -1,6 +1,6 @@
 //! `peer deploy`: from a folder with a Dockerfile to running tasks.
 
-use crate::support::{Cluster, get, output_text};
+use crate::support::{Cluster, get, output_text, start_load};
 use netsim_lab::busybox_image;
 use std::collections::BTreeSet;
 use std::process::Output;
@@ -79,6 +79,82 @@ pub fn check_folder_deploy(cluster: Cluster) {
     assert!(text.contains("rolled back: shop_web"), "{text}");
     wait_first_release(&cluster);
 
+    cluster.tear_down();
+}
+
+/// The engine's own first check would come after an hour. The second service has the check of its
+/// image, which fails more often than its `retries` before it passes.
+const PROJECT_WITHOUT_POLICY: &str = r#"
+cp ../image/greeter .
+printf 'FROM scratch\nCOPY greeter /\nARG V\nENV V=$V\nENTRYPOINT ["/greeter", "1"]\n' > Dockerfile
+cat > compose.yaml <<'END'
+services:
+  web:
+    build: {args: [V]}
+    ports: ['9000:5000']
+    healthcheck: {test: [CMD, /greeter, --check], interval: 1h}
+    depends_on: {slow: {condition: service_healthy}}
+  slow:
+    build:
+      dockerfile_inline: |
+        FROM IMAGE
+        HEALTHCHECK --interval=1h --retries=1 CMD echo >>/checks; [ $$(wc -l </checks) -ge 4 ]
+    entrypoint: [sleep, '1000']
+    stop_grace_period: 0s
+END
+"#;
+
+#[test]
+fn one_replica_without_a_policy_is_ready_at_once_and_fails_no_request() {
+    check_default_update(Cluster::shared(2));
+}
+
+pub fn check_default_update(cluster: Cluster) {
+    in_project(&cluster, PROJECT_WITHOUT_POLICY);
+    let deploy = |value| in_project(&cluster, &format!("V={value} peer deploy --timeout 90s"));
+
+    let output = deploy(1);
+    assert!(output.contains("shop_slow:latest | "), "{output}");
+    assert!(
+        output.lines().last().unwrap().starts_with("Took "),
+        "{output}"
+    );
+    wait_first_release(&cluster);
+
+    let before = containers(&cluster);
+    let load = start_load(2, 9000);
+    deploy(2);
+    load.stop();
+    assert!(containers(&cluster).is_disjoint(&before));
+
+    // The checks have ended with the first success.
+    let checks = in_project(&cluster, "peer service exec shop_slow cat /checks | wc -l");
+    assert_eq!(checks.trim(), "4");
+
+    cluster.tear_down();
+}
+
+/// The first check hangs, the second one passes, and all later ones fail.
+#[test]
+fn failures_after_an_early_success_count_during_the_start_period() {
+    let cluster = Cluster::shared(2);
+    in_project(
+        &cluster,
+        r#"
+        check='echo >>/checks; case $(wc -l </checks) in 1) sleep 999;; 2) ;; *) exit 1;; esac'
+        peer service create -d --name flaky --restart-condition none --stop-signal KILL \
+            --health-cmd "$check" --health-timeout 2s --health-interval 8s --health-retries 1 \
+            --health-start-period 1h --entrypoint sleep IMAGE 999
+        "#,
+    );
+
+    cluster.wait_until(1, "the task is ready", || {
+        cluster.running(1, "flaky").len() == 1
+    });
+    cluster.wait_until(1, "the task has failed", || {
+        let tasks = cluster.tasks(1, "flaky");
+        tasks.iter().any(|task| task.error.contains("unhealthy"))
+    });
     cluster.tear_down();
 }
 

@@ -157,6 +157,34 @@ fn schema_change_fails_no_request_and_broken_migration_changes_no_task() {
     });
 }
 
+#[test]
+fn one_replica_is_deployed_ten_times_without_a_failed_request() {
+    build_images(&["django", "postgres"]);
+    let setup = Setup {
+        has_worker: false,
+        ..Setup::default()
+    };
+
+    with_site(setup, |site| {
+        let dns = MockDns::start(site.lab);
+        dns.point_at(2);
+        let project = Project::prepare(site);
+        project.edit("../compose.yaml", "replicas: 3", "replicas: 1");
+        assert!(project.deploy().status.success());
+        site.wait_served(HOST);
+
+        let greetings = [FIRST_GREETING, SECOND_GREETING];
+        project.under_load(|| {
+            for round in 0..10 {
+                let new = greetings[(round + 1) % 2];
+                project.edit("views.py", greetings[round % 2], new);
+                assert!(project.deploy().status.success());
+                assert!(output_text(&site.get(1, HOST)).starts_with(new));
+            }
+        });
+    });
+}
+
 fn deploy_first_release(project: &Project) {
     let site = project.site;
     assert!(project.deploy().status.success());

@@ -180,6 +180,11 @@ pub fn check_small_change(cluster: Cluster) {
     let (_, sent) = summary.split_once("(sent ").unwrap();
     assert!(!sent.contains("MiB"), "{summary}");
 
+    // The builder has exported no whole image, and has no new name.
+    let events = cluster.run(1, "docker events --since 1 --until 0s --filter event=save");
+    assert_eq!(events.trim(), "", "{summary}");
+    assert!(!cluster.docker(1, &["image", "ls"]).contains("peer-export"));
+
     // A task fetches the new layer on demand.
     let mut new_copies = copies(&cluster, 3, "layered");
     new_copies.retain(|tag| !first_copies.contains(tag));
@@ -200,6 +205,62 @@ pub fn check_small_change(cluster: Cluster) {
     cluster.docker(3, &["image", "rm", &first_copies[0]]);
     let exported = cluster.run(3, &format!("docker save {} | wc -c", new_copies[0]));
     assert!(exported.trim().parse::<u64>().unwrap() > 100 << 20);
+    cluster.tear_down();
+}
+
+/// Node 1 builds, and its link is slow. An engine in another network namespace is like one in a
+/// virtual machine.
+#[test]
+fn broken_upload_continues_and_engine_without_our_loopback_is_read_whole() {
+    let cluster = Cluster::own(3);
+    cluster.wait_voters(1, 3);
+    let dir = cluster.lab.config.dir.display();
+    cluster.run(
+        1,
+        &format!(
+            r#"set -e; mkdir {dir}/parts; cd {dir}/parts; cp ../image/greeter .
+            for file in a b; do head -c 40M /dev/urandom >$file; done
+            printf 'FROM scratch\nCOPY greeter a /\nCOPY b /\nENTRYPOINT ["/greeter", "1"]\n' >Dockerfile
+            DOCKER_BUILDKIT=0 docker build -q -t parts:1 .
+            peer leave"#
+        ),
+    );
+    let push = format!(
+        "peer -H {} image push parts:1 2>&1",
+        agent_host(&cluster, 2)
+    );
+
+    // The relay to node 3 limits the rate of the upload.
+    cluster.run(
+        2,
+        "tc qdisc add dev eth0 root tbf rate 60mbit burst 256k latency 50ms",
+    );
+    let words = ["bash", "-c", &format!("exec {push}")].map(str::to_owned);
+    let pushing = KillOnDrop(cluster.lab.command(1, &words).spawn().unwrap());
+    cluster.wait_until(2, "the first part has arrived", || {
+        (2..=3).all(|node| !copies(&cluster, node, "parts").is_empty())
+    });
+    drop(pushing);
+    cluster.run(2, "tc qdisc del dev eth0 root");
+    assert_eq!(cluster.peer(2, &["image", "ls", "-q"]), "");
+
+    let summary = cluster.run(1, &push);
+    assert!(summary.contains("(sent 40"), "{summary}");
+
+    let change =
+        "echo 'COPY Dockerfile /' >>Dockerfile; DOCKER_BUILDKIT=0 docker build -q -t parts:1 .";
+    cluster.run(1, &format!("cd {dir}/parts; {change}"));
+    let engine = cluster.lab.engine_socket(1);
+    let summary = cluster.run(
+        2,
+        &format!("DOCKER_HOST=unix://{} {push}", engine.display()),
+    );
+    assert!(summary.contains("reading all layers"), "{summary}");
+    assert!(!summary.contains("MiB"), "{summary}");
+
+    let create = "peer service create --name parts --replicas 2 -p 9000:5000 parts:1";
+    cluster.run(2, create);
+    cluster.wait_response(3, 9000);
     cluster.tear_down();
 }
 

@@ -59,6 +59,7 @@ mod operation;
 mod port_forward;
 mod private_ports;
 mod promises;
+mod promotion;
 mod registries;
 mod release_image;
 mod releases;

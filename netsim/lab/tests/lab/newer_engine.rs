@@ -3,7 +3,7 @@
 //! Each repeats a test of another module that depends on the engine's version or image store.
 
 use crate::support::{Cluster, path_from_env};
-use crate::{deploy, exec, images, lifecycle, networks, volumes};
+use crate::{deploy, exec, images, lifecycle, networks, promotion, volumes};
 use netsim_lab::{AgentOptions, EngineChoice, ImageStore, Lab};
 
 /// Starts a cluster whose nodes all run the newer engine with this image store.
@@ -35,6 +35,21 @@ fn task_containers_are_reachable_with_classic_store() {
 #[test]
 fn small_change_sends_only_missing_layers_with_classic_store() {
     images::check_small_change(cluster(3, ImageStore::Classic));
+}
+
+#[test]
+fn small_change_sends_only_missing_layers_with_containerd_store() {
+    images::check_small_change(cluster(3, ImageStore::Containerd));
+}
+
+#[test]
+fn default_update_fails_no_request_with_containerd_store() {
+    deploy::check_default_update(cluster(2, ImageStore::Containerd));
+}
+
+#[test]
+fn build_is_promoted_with_containerd_store() {
+    promotion::check_promotion(cluster(3, ImageStore::Containerd));
 }
 
 #[test]

@@ -415,6 +415,16 @@ fn folder_is_deployed_from_workstation(machines: &Fixture) {
     let output = machines.run(WORKSTATION, &run);
     assert_eq!(output.trim(), "from the workstation\ninput");
 
+    // This engine has the base image, and the workstation's is out of reach.
+    let remote = format!(
+        "cd shop; echo 'from node2' >note; \
+         DOCKER_HOST=unix:///none {PEER} deploy --builder ssh://root@node2 2>&1"
+    );
+    let output = machines.run(WORKSTATION, &remote);
+    assert!(!output.contains("reading all layers"), "{output}");
+    let output = machines.run(WORKSTATION, &format!("{PEER} run shop_app cat /note"));
+    assert_eq!(output.trim(), "from node2");
+
     let forward = format!(
         "{PEER} port-forward shop_app 15000:5000 >/dev/null & trap \"kill $!; wait\" EXIT; \
          curl -sf --retry 20 --retry-delay 1 --retry-connrefused http://127.0.0.1:15000/"

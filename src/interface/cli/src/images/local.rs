@@ -26,6 +26,10 @@ pub struct LocalImage {
     #[serde(rename = "RootFS")]
     pub root_fs: ImageLayers,
     pub config: Option<ImageConfig>,
+    /// The size in bytes. The containerd store reports that of the compressed layers.
+    pub size: u64,
+    /// The names with a digest under which registries have it.
+    pub repo_digests: Option<Vec<String>>,
     /// The value of `--platform` that selects it, unless it is the one that the engine prefers.
     #[serde(skip)]
     pub selector: Option<String>,
@@ -97,11 +101,16 @@ impl LocalImage {
         image_id(self.save()?).await
     }
 
+    /// Returns the flag of docker that selects this platform, if it needs one.
+    pub fn platform_flag(&self) -> Option<String> {
+        platform_flag(self.selector.as_deref())
+    }
+
     /// Returns the output of `docker image save`. If that fails, docker prints the reason.
     pub fn save(&self) -> Result<ImageArchive<'static>, ImageError> {
         let child = docker()
             .args(["image", "save"])
-            .args(platform_flag(self.selector.as_deref()))
+            .args(self.platform_flag())
             .arg(&self.id)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

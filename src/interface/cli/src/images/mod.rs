@@ -3,13 +3,14 @@
 //! A push reads the image with the `docker` program. It therefore uses the same engine as the
 //! user's `docker build`, whichever context or `DOCKER_HOST` selects it.
 
+mod export;
 mod local;
 pub mod platform;
 mod push;
 pub(crate) mod reference;
 
 pub use local::LocalImage;
-pub use push::{push, push_content};
+pub use push::{push, push_again, push_content};
 
 use super::client::Client;
 use super::console::Console;

@@ -3,7 +3,11 @@
 //! A push first tries a shortcut without an upload, because the agent's engine may already have the
 //! image. Otherwise it uploads the layers that the engine lacks. A *pinned* name ends with the
 //! image's id, so it keeps its meaning after a later push.
+//!
+//! A large image is uploaded in *parts*, each of which ends with a layer. The nodes keep them, so a
+//! repeated push continues after the last complete part.
 
+use super::export::Export;
 use super::{LocalImage, tagged_name};
 use crate::client::{ApiError, Client, ResponseStream, Upload, parse_response, with_query};
 use crate::console::Console;
@@ -11,10 +15,13 @@ use crate::error::CliError;
 use crate::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, reported_failure};
 use futures_util::StreamExt;
 use peer_api_types::{KnownLayers, PushProgress, PushResult};
-use peer_engine::images::{ContentImage, ImageArchive, ImageError, pack};
+use peer_engine::images::{ContentImage, ImageArchive, ImageError, LayerFile, pack, pack_files};
 use peer_model::units::format_size;
 use std::time::Instant;
 use tokio::sync::mpsc;
+
+/// The size from which the next layers make a part.
+const MIN_PART_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Pushes a local image under `name`. Returns the name, pinned to what was pushed. With `is_quiet`,
 /// it prints only warnings.
@@ -26,6 +33,11 @@ pub async fn push(
     console: &mut Console,
 ) -> Result<String, CliError> {
     let name = tagged_name(name)?;
+    if local.root_fs.layers.is_empty() {
+        return Err(CliError::new(format!(
+            "cannot push {name}: it has no files"
+        )));
+    }
     let started = Instant::now();
 
     // The agent's engine may already have the image. That shortcut sends only the id, so it cannot
@@ -37,8 +49,36 @@ pub async fn push(
 
     let result = match result {
         Some(result) => result,
-        None => upload(&name, local, is_quiet, client, console).await?,
+        None => {
+            let mut uploader = Uploader {
+                name: &name,
+                local,
+                is_quiet,
+                client,
+                console,
+            };
+            uploader.upload().await?
+        }
     };
+    Ok(report(&name, result, started, is_quiet, console))
+}
+
+/// Like [`push`], for the pinned result of an earlier push, which needs no upload.
+pub async fn push_again(
+    name: &str,
+    pushed: &str,
+    is_quiet: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<String, CliError> {
+    let name = tagged_name(name)?;
+    let started = Instant::now();
+
+    let path = with_query("/peer/images/push", &[("name", &name), ("from", pushed)]);
+    let response = client.post_stream(&path, None, IDLE_TIMEOUT).await;
+    let response = response.map_err(ApiError::for_single_attempt)?;
+
+    let result = follow_progress(response, &name, is_quiet, console).await?;
     Ok(report(&name, result, started, is_quiet, console))
 }
 
@@ -88,51 +128,123 @@ async fn push_if_present(
     }
 }
 
-/// Uploads the layers that the agent's engine lacks, or all if it cannot load only those.
-async fn upload(
-    name: &str,
-    local: &LocalImage,
+/// The upload of one local image.
+struct Uploader<'a> {
+    name: &'a str,
+    local: &'a LocalImage,
     is_quiet: bool,
-    client: &Client,
-    console: &mut Console,
-) -> Result<PushResult, CliError> {
-    let path = with_query("/peer/images/layers", &[("name", name)]);
-    let mut known: KnownLayers = client.post(&path, &local.root_fs).await?;
+    client: &'a Client,
+    console: &'a mut Console,
+}
 
-    // There are at most two attempts: the second one omits no layer.
-    loop {
-        // The engine has the first `known.count` layers in its image `known.base`.
-        let omitted = known.count.to_string();
+impl Uploader<'_> {
+    /// Uploads the layers that the agent's engine lacks, or all if it cannot load only those.
+    async fn upload(&mut self) -> Result<PushResult, CliError> {
+        let known = self.known_layers().await?;
+        let mut last_line = self.upload_after(known).await?;
+
+        if last_line.needs_all_layers {
+            self.note("the node cannot reuse its layers; sending all layers");
+            last_line = self.upload_after(KnownLayers::default()).await?;
+        }
+        into_result(last_line, self.name)
+    }
+
+    async fn known_layers(&self) -> Result<KnownLayers, CliError> {
+        let path = with_query("/peer/images/layers", &[("name", self.name)]);
+        Ok(self.client.post(&path, &self.local.root_fs).await?)
+    }
+
+    /// Uploads the layers after the `known` ones, and returns the last line of the response.
+    async fn upload_after(&mut self, known: KnownLayers) -> Result<PushProgress, CliError> {
+        let console = (!self.is_quiet).then_some(&mut *self.console);
+
+        match Export::read(self.local, known.count, console).await {
+            Ok(export) => self.send_parts(&export, known).await,
+            Err(error) => {
+                self.note(&format!("reading all layers, because {error}"));
+
+                let local = self.local.clone();
+                let archive = pack(move || local.save(), known.count);
+                self.send(archive, &known, false).await
+            }
+        }
+    }
+
+    async fn send_parts(
+        &mut self,
+        export: &Export,
+        mut known: KnownLayers,
+    ) -> Result<PushProgress, CliError> {
+        let mut layers = &export.layers[..];
+        let mut earlier = PushResult::default();
+
+        while let Some(length) = first_part(layers).filter(|_| known.accepts_parts) {
+            let count = known.count + length;
+            let config = export.config_of_first(count);
+            let archive = pack_files(config, known.count, layers[..length].to_vec());
+
+            let last_line = self.send(Ok(archive), &known, true).await?;
+            let Some(part) = &last_line.result else {
+                return Ok(last_line);
+            };
+            earlier.uploaded_bytes += part.uploaded_bytes;
+            earlier.copied_bytes += part.copied_bytes;
+
+            // The engine may have removed the part again, to make room.
+            let now_known = self.known_layers().await?;
+            if now_known.count < count {
+                break;
+            }
+            known = KnownLayers { count, ..now_known };
+            layers = &layers[length..];
+        }
+
+        let archive = pack_files(export.config.clone(), known.count, layers.to_vec());
+        let mut last_line = self.send(Ok(archive), &known, false).await?;
+        if let Some(result) = &mut last_line.result {
+            result.uploaded_bytes += earlier.uploaded_bytes;
+            result.copied_bytes += earlier.copied_bytes;
+        }
+        Ok(last_line)
+    }
+
+    /// Sends an archive that omits the `known` layers, and returns the last line of the response.
+    async fn send(
+        &mut self,
+        archive: Result<ImageArchive<'static>, ImageError>,
+        known: &KnownLayers,
+        is_partial: bool,
+    ) -> Result<PushProgress, CliError> {
         let parameters = [
-            ("name", name),
-            ("base", known.base.as_str()),
-            ("omitted", omitted.as_str()),
+            ("name", self.name),
+            ("base", &known.base),
+            ("omitted", &known.count.to_string()),
+            ("size", &self.local.size.to_string()),
+            ("partial", &is_partial.to_string()),
         ];
         let path = with_query("/peer/images/upload", &parameters);
-        let archive = pack_local(local, known.count)?;
-        let response = client
-            .post_stream(&path, Some(archive), IDLE_TIMEOUT)
-            .await
-            .map_err(ApiError::for_single_attempt)?;
 
-        let last_line = read_progress(response, name, is_quiet, console).await?;
-        if !last_line.needs_all_layers || known.count == 0 {
-            return into_result(last_line, name);
-        }
+        let body = Some(into_upload(archive)?);
+        let response = self.client.post_stream(&path, body, IDLE_TIMEOUT).await;
+        let response = response.map_err(ApiError::for_single_attempt)?;
+        read_progress(response, self.name, self.is_quiet, self.console).await
+    }
 
-        if !is_quiet {
-            console.note(&format!(
-                "{name}: the node cannot reuse its layers; sending all layers"
-            ));
+    fn note(&mut self, text: &str) {
+        if !self.is_quiet {
+            self.console.note(&format!("{}: {text}", self.name));
         }
-        known = KnownLayers::default();
     }
 }
 
-/// Returns the compressed archive of a local image, without its first `known_layers`.
-fn pack_local(image: &LocalImage, known_layers: usize) -> Result<Upload, CliError> {
-    let image = image.clone();
-    into_upload(pack(move || image.save(), known_layers))
+/// Returns the number of `layers` in their first part, or `None` if they make only one. A small rest
+/// is no part of its own.
+fn first_part(layers: &[LayerFile]) -> Option<usize> {
+    let size = |layers: &[LayerFile]| layers.iter().map(|layer| layer.size).sum::<u64>();
+
+    let length = (1..layers.len()).find(|length| size(&layers[..*length]) >= MIN_PART_BYTES)?;
+    (size(&layers[length..]) >= MIN_PART_BYTES).then_some(length)
 }
 
 /// Returns an archive as the body of a request.
@@ -256,4 +368,26 @@ fn report(
 
     console.print_warnings(&warnings);
     reference
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn part_ends_once_it_and_the_rest_are_large() {
+        let first = |sizes: &[u64]| {
+            let layer = |size: &u64| LayerFile {
+                digest: String::new(),
+                file: tempfile::tempfile().unwrap().into(),
+                size: size * MIN_PART_BYTES / 10,
+                is_compressed: true,
+            };
+            first_part(&Vec::from_iter(sizes.iter().map(layer)))
+        };
+
+        assert_eq!(first(&[6, 6, 30, 1]), Some(2));
+        assert_eq!(first(&[30, 1, 1]), None);
+        assert_eq!(first(&[]), None);
+    }
 }

@@ -3,31 +3,39 @@
 //! Invariant: after its build, an image is used only by its id. Another deploy on the same machine
 //! can give its name to another image at any time.
 //!
-//! `jobs` orders the builds, `builder` converts their keys to flags, and `run` runs one of them.
+//! `jobs` orders the builds, `local` gets their images from an engine, and `promotion` takes them
+//! from another stack instead. `builder` converts the keys of a build to flags, `run` runs it, and
+//! `record` describes its result.
 
 mod builder;
 mod jobs;
+mod local;
+mod promotion;
+mod record;
 mod run;
 
 pub use builder::Builder;
+pub use promotion::Promotion;
 
-use super::folder::{Project, mounts_of};
+use super::folder::Project;
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::images;
 use crate::images::LocalImage;
 use crate::images::platform::{check_platform_exists, parse_platform};
-use crate::local_engine;
+use crate::local_engine::{self, RemoteBuilder};
+use crate::stack::target::parse_stack_name;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use jobs::{BuildJob, build_jobs, is_deployed};
-use peer_api_types::{Node, Platform};
+use peer_api_types::{ManifestBuild, Node, Platform};
 use peer_compose::Stack;
 use peer_model::images::ImageRef;
 use peer_model::stacks::BUILT_LABEL;
 use run::Runner;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// The flags of `peer deploy` that concern the images.
 #[derive(Debug, Clone, Args)]
@@ -41,6 +49,17 @@ pub struct BuildArgs {
     /// Push the images that the local engine already has, without building them
     #[arg(long, conflicts_with_all = ["build_arg", "no_cache"])]
     pub no_build: bool,
+    /// Build on the Docker Engine of another machine, such as ssh://root@node1
+    #[arg(long, value_name = "ssh://HOST")]
+    builder: Option<RemoteBuilder>,
+    /// Run the images of this stack's last successful release, without a build or an upload
+    #[arg(
+        long,
+        value_name = "STACK",
+        value_parser = parse_stack_name,
+        conflicts_with_all = ["no_build", "no_cache", "builder", "resolve_image"]
+    )]
+    pub images_from: Option<String>,
     /// Do not use the build cache
     #[arg(long)]
     no_cache: bool,
@@ -49,223 +68,211 @@ pub struct BuildArgs {
     pub dry_run: bool,
 }
 
-/// Builds all images, then pushes them, and makes the services of `stack` use exactly these.
-/// Returns the local id of each image, by its name.
-pub async fn provide_images(
-    stack: &mut Stack,
-    project: &Project,
-    args: &BuildArgs,
-    is_quiet: bool,
-    client: &Client,
-    console: &mut Console,
-) -> Result<BTreeMap<String, String>, CliError> {
-    if stack.builds.is_empty() {
-        return Ok(BTreeMap::new());
+impl BuildArgs {
+    /// Returns true if the deploy runs builds.
+    pub fn builds(&self) -> bool {
+        !self.no_build && self.images_from.is_none()
     }
-
-    let nodes: Vec<Node> = client.get("/nodes").await?;
-    if let Some(platform) = &args.platform {
-        check_platform_exists(platform, &nodes)?;
-    }
-
-    let jobs = build_jobs(stack, project, args.platform.as_deref(), &nodes)?;
-    let runner = Runner {
-        project,
-        args,
-        local_platform: local_engine::select(console).await?,
-        is_quiet,
-    };
-
-    let mut images = if args.no_build {
-        find_all(&jobs, stack).await?
-    } else {
-        build_all(&jobs, &runner, console).await?
-    };
-    // An image that only serves as the base of another one is not pushed.
-    images.retain(|name, _| is_deployed(name, stack));
-
-    let is_admin = client.is_admin().await?;
-    let mut ids = BTreeMap::new();
-    for (built_name, image) in images {
-        let name = if is_admin {
-            built_name.clone()
-        } else {
-            stack.own_name(&built_name)
-        };
-
-        let digest = if args.dry_run {
-            image.id_in_cluster().await.map_err(|error| {
-                CliError::new(format!("cannot read the local image {name}: {error}"))
-            })?
-        } else {
-            push(&name, &image, is_quiet, client, console).await?
-        };
-        let reference = format!("{name}@{digest}");
-        label_bases(stack, &built_name, &image, &jobs, client).await;
-        pin(stack, &built_name, &reference, &image);
-        stack.image_volumes.insert(reference, image.volumes());
-        ids.insert(name, image.id);
-    }
-
-    Ok(ids)
 }
 
-/// Returns the images that the local engine has under the names that the services use.
-async fn find_all(
-    jobs: &[BuildJob],
-    stack: &Stack,
-) -> Result<BTreeMap<String, LocalImage>, CliError> {
-    let mut images = BTreeMap::new();
+/// The images that a deploy has provided for the builds of its files.
+#[derive(Default)]
+pub struct ProvidedImages {
+    /// The images by their names in the files.
+    pub by_name: BTreeMap<String, ProvidedImage>,
+    /// How long the builds have taken.
+    pub build_time: Duration,
+    /// How long the pushes have taken.
+    pub push_time: Duration,
+}
 
-    for job in jobs {
-        for name in job.images.iter().filter(|name| is_deployed(name, stack)) {
-            images.insert(name.clone(), find(name, name, &job.platform).await?);
+/// The image for one build.
+pub struct ProvidedImage {
+    pub record: ManifestBuild,
+    /// `None` if it was promoted.
+    pub local: Option<LocalImage>,
+}
+
+/// Provides the images of one deploy.
+#[derive(Clone, Copy)]
+pub struct ImageProvider<'a> {
+    pub args: &'a BuildArgs,
+    /// The release that `--images-from` selects.
+    pub promotion: Option<&'a Promotion>,
+    pub is_quiet: bool,
+    pub client: &'a Client,
+}
+
+impl ImageProvider<'_> {
+    /// Builds or selects all images, then pushes them, and makes the services of `stack` use exactly
+    /// these.
+    pub async fn provide(
+        self,
+        stack: &mut Stack,
+        project: &Project,
+        console: &mut Console,
+    ) -> Result<ProvidedImages, CliError> {
+        if stack.builds.is_empty() {
+            return Ok(ProvidedImages::default());
         }
-    }
-    Ok(images)
-}
 
-/// Runs the jobs, and returns their images by name.
-async fn build_all(
-    jobs: &[BuildJob],
-    runner: &Runner<'_>,
-    console: &mut Console,
-) -> Result<BTreeMap<String, LocalImage>, CliError> {
-    // A build can take minutes, so the last one is checked before the first one starts.
-    let mut builders = Vec::new();
-    for job in jobs {
-        let builder = Builder::select(&job.build).await;
-        builder.check(&job.images[0], &job.build)?;
-        builders.push(builder);
-    }
-
-    let mut built = BTreeMap::new();
-    for (job, builder) in jobs.iter().zip(&builders) {
-        let id = runner.build(job, builder, console).await?;
-        check_bases(job, &built).await?;
-
-        let image = find(&job.images[0], &id, &job.platform).await?;
-        for name in &job.images {
-            built.insert(name.clone(), image.clone());
+        let nodes: Vec<Node> = self.client.get("/nodes").await?;
+        if let Some(platform) = &self.args.platform {
+            check_platform_exists(platform, &nodes)?;
         }
-    }
-    Ok(built)
-}
+        let jobs = build_jobs(stack, project, self.args.platform.as_deref(), &nodes)?;
 
-/// Fails if `job` has read an image that this deploy has `built`, and that name has moved.
-async fn check_bases(job: &BuildJob, built: &BTreeMap<String, LocalImage>) -> Result<(), CliError> {
-    for name in &job.own_bases {
-        let Some(own) = built.get(name) else {
-            continue;
-        };
+        let started = Instant::now();
+        let mut by_name = self.obtain(&jobs, stack, project, console).await?;
+        let build_time = started.elapsed();
 
-        if LocalImage::find(name, &[]).await?.id != own.id {
-            let message = format!("another build has replaced the base image {name}");
-            return Err(CliError::new(message).hint("deploy again; no service was changed"));
+        self.push_all(&mut by_name, stack, console).await?;
+        for (name, image) in &by_name {
+            pin(stack, name, &image.record);
         }
+
+        Ok(ProvidedImages {
+            by_name,
+            build_time,
+            push_time: started.elapsed() - build_time,
+        })
     }
 
-    Ok(())
+    /// Returns the images that the services use. One that is only the base of another is left out.
+    async fn obtain(
+        self,
+        jobs: &[BuildJob],
+        stack: &Stack,
+        project: &Project,
+        console: &mut Console,
+    ) -> Result<BTreeMap<String, ProvidedImage>, CliError> {
+        let mut local_images = BTreeMap::new();
+        if self.promotion.is_none() {
+            let runner = Runner {
+                project,
+                args: self.args,
+                local_platform: local_engine::select(self.args.builder.as_ref(), console).await?,
+                is_quiet: self.is_quiet,
+            };
+            local_images = local::obtain(jobs, stack, &runner, console).await?;
+        }
+
+        let mut images = BTreeMap::new();
+        for job in jobs {
+            for name in job.images.iter().filter(|name| is_deployed(name, stack)) {
+                let mut record = record::describe(name, job, jobs, stack, &self.args.build_arg);
+                let local = local_images.remove(name);
+
+                if let Some(promotion) = self.promotion {
+                    record = promotion.select(record)?;
+                }
+                if let Some(local) = &local {
+                    record.volumes = local.volumes();
+                    record.bases = record::bases(name, local, jobs, stack, self.client).await;
+                }
+                images.insert(name.clone(), ProvidedImage { record, local });
+            }
+        }
+        Ok(images)
+    }
+
+    /// Pushes the images under the names of this stack, and writes those into their records.
+    async fn push_all(
+        self,
+        images: &mut BTreeMap<String, ProvidedImage>,
+        stack: &Stack,
+        console: &mut Console,
+    ) -> Result<(), CliError> {
+        let is_admin = self.client.is_admin().await?;
+        // The results so far, by the local id and the platform. Several names can share a build.
+        let mut pushed: BTreeMap<(&str, String), String> = BTreeMap::new();
+
+        for (built_name, ProvidedImage { record, local }) in images {
+            let name = if is_admin {
+                built_name.clone()
+            } else {
+                stack.own_name(built_name)
+            };
+
+            let Some(local) = local else {
+                record.image = self.push_again(&name, &record.image, console).await?;
+                continue;
+            };
+
+            let key = (local.id.as_str(), record.platform.clone());
+            record.image = match pushed.get(&key) {
+                Some(earlier) => self.push_again(&name, earlier, console).await?,
+                None => self.push(&name, local, console).await?,
+            };
+            pushed.insert(key, record.image.clone());
+        }
+        Ok(())
+    }
+
+    /// Pushes a local image, and returns `name` with the digest by which the cluster identifies it.
+    async fn push(
+        self,
+        name: &str,
+        image: &LocalImage,
+        console: &mut Console,
+    ) -> Result<String, CliError> {
+        if self.args.dry_run {
+            let unreadable =
+                |error| CliError::new(format!("cannot read the local image {name}: {error}"));
+            let digest = image.id_in_cluster().await.map_err(unreadable)?;
+            return Ok(format!("{name}@{digest}"));
+        }
+
+        let pushed = images::push(name, image, self.is_quiet, self.client, console).await?;
+        with_digest_of(name, &pushed)
+    }
+
+    /// Like [`Self::push`], for an image that the cluster has under another name.
+    async fn push_again(
+        self,
+        name: &str,
+        pushed: &str,
+        console: &mut Console,
+    ) -> Result<String, CliError> {
+        if !self.args.dry_run {
+            images::push_again(name, pushed, self.is_quiet, self.client, console).await?;
+        }
+        with_digest_of(name, pushed)
+    }
 }
 
-/// Reads the local image `name` by `source`, which is that name or an id. Fails if it cannot run on
-/// `platform`.
-async fn find(name: &str, source: &str, platform: &str) -> Result<LocalImage, CliError> {
-    let image = LocalImage::find(source, &[platform.to_owned()]).await?;
-    image.check_platform(name, platform)?;
-    Ok(image)
-}
-
-/// Pushes an image, and returns the digest by which the cluster identifies it.
-async fn push(
-    name: &str,
-    image: &LocalImage,
-    is_quiet: bool,
-    client: &Client,
-    console: &mut Console,
-) -> Result<String, CliError> {
-    let reference = images::push(name, image, is_quiet, client, console).await?;
-
-    match ImageRef::parse(&reference).digest {
-        Some(digest) => Ok(digest.to_owned()),
+fn with_digest_of(name: &str, pushed: &str) -> Result<String, CliError> {
+    match ImageRef::parse(pushed).digest {
+        Some(digest) => Ok(format!("{name}@{digest}")),
         None => Err(CliError::new(format!(
             "cannot deploy {name}: the agent has returned no digest for it"
         ))),
     }
 }
 
-/// Records on the services of the image `name` which images its build reads. Another base may
-/// upgrade a service's data, so a rollback compares them.
-async fn label_bases(
-    stack: &mut Stack,
-    name: &str,
-    image: &LocalImage,
-    jobs: &[BuildJob],
-    client: &Client,
-) {
-    let mut own = BTreeSet::from([name]);
-    let mut bases = BTreeSet::new();
+/// Pins the users of the image `name` to that of `build`, and its services to nodes of its platform.
+fn pin(stack: &mut Stack, name: &str, build: &ManifestBuild) {
+    let mut parts = build.platform.split('/').map(str::to_owned);
+    let platform = Platform {
+        os: parts.next(),
+        architecture: parts.next(),
+        ..Platform::default()
+    };
 
-    // Each job comes after those of its bases.
-    for job in jobs.iter().rev() {
-        if job.images.iter().any(|image| own.contains(image.as_str())) {
-            own.extend(job.own_bases.iter().map(String::as_str));
-            bases.extend(job.other_bases.iter().map(String::as_str));
-        }
-    }
-
-    // A tag can move. That matters only on data, and a lookup takes time.
-    let mut users = stack.services.iter().filter(|it| it.spec.image() == name);
-    let has_mounts = users.any(|service| !mounts_of(&service.spec).is_empty());
-    let has_data = has_mounts || !image.volumes().is_empty();
-
-    let mut versions = Vec::new();
-    for base in bases {
-        let version = if has_data {
-            version_of(base, client).await
-        } else {
-            None
-        };
-        versions.push(version.map_or(base.to_owned(), |it| format!("{base}@{it}")));
-    }
-
-    let bases = versions.join(",");
-    for service in &mut stack.services {
-        if service.spec.image() == name {
-            let labels = service.spec.labels_mut();
-            labels.insert(BUILT_LABEL.to_owned(), bases.clone());
-        }
-    }
-}
-
-/// Identifies the image that a build gets under the name `base`. A builder takes the local engine's
-/// image if there is one, and otherwise the registry's.
-async fn version_of(base: &str, client: &Client) -> Option<String> {
-    if ImageRef::parse(base).digest.is_some() {
-        return None;
-    }
-    if let Ok(local) = LocalImage::find(base, &[]).await {
-        return Some(local.id);
-    }
-
-    let found = images::reference::request(base, None, client).await;
-    Some(found.ok()?.descriptor.digest)
-}
-
-/// Pins the users of the image `name` to `reference`, and its services to nodes of its platform.
-fn pin(stack: &mut Stack, name: &str, reference: &str, image: &LocalImage) {
     for service in &mut stack.services {
         if service.spec.image() == name {
             let placement = service.spec.task_mut().placement.get_or_insert_default();
-            placement.platforms = Some(vec![Platform {
-                architecture: Some(image.architecture.clone()),
-                os: Some(image.os.clone()),
-                ..Platform::default()
-            }]);
+            placement.platforms = Some(vec![platform.clone()]);
+
+            let labels = service.spec.labels_mut();
+            labels.insert(BUILT_LABEL.to_owned(), build.bases.clone());
         }
 
-        service.replace_image(name, reference);
+        service.replace_image(name, &build.image);
     }
+
+    let volumes = build.volumes.clone();
+    stack.image_volumes.insert(build.image.clone(), volumes);
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `peer stack deploy`, and the steps that it shares with `peer deploy` and `peer stack diff`.
 
-use super::build::BuildArgs;
+use super::build::{BuildArgs, ImageProvider, Promotion, ProvidedImages};
 use super::files::{FileArgs, check_environment, check_forgotten_environment, check_not_a_service};
 use super::folder::{current_commit, identify, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
@@ -8,7 +8,7 @@ use super::manifest::manifest_of;
 use super::networks::check_networks;
 use super::new_faults::check_new_faults;
 use super::proposal::{HiddenValues, MAX_ATTEMPTS, Proposal, keeps_changing, report_refusal};
-use super::report::{DeployReport, Format};
+use super::report::{DeployReport, Format, Phases};
 use super::validate::check_lost_variables;
 use super::watch::WatchOptions;
 use super::{deployed_services, read_variables};
@@ -19,6 +19,7 @@ use clap::Args;
 use peer_api_types::{ReleaseCause, ReleaseRequest, ReleaseStatus};
 use peer_compose::{Dialect, Loader};
 use peer_model::units::Nanos;
+use std::time::Instant;
 
 /// Arguments shared by `peer stack deploy` and `peer stack diff`.
 #[derive(Debug, Args)]
@@ -127,13 +128,21 @@ impl ComposeArgs {
         // A build can take minutes, during which the folder and the services may change.
         let commit = current_commit(&stack.dir).unwrap_or_default();
         let mut deployed = deployed_services(name, client).await?;
-        if let Some(ProjectOptions {
-            build, is_quiet, ..
-        }) = &self.project
-        {
-            provide_local_parts(&mut stack, &deployed, build, *is_quiet, client, console)
-                .await
-                .map_err(|error| values.hide(error))?;
+        let mut promotion = None;
+        let mut images = ProvidedImages::default();
+        if let Some(project) = &self.project {
+            if let Some(source) = &project.build.images_from {
+                promotion = Some(Promotion::read(source, client).await?);
+            }
+
+            let provider = ImageProvider {
+                args: &project.build,
+                promotion: promotion.as_ref(),
+                is_quiet: project.is_quiet,
+                client,
+            };
+            let provided = provide_local_parts(&mut stack, &deployed, provider, console).await;
+            images = provided.map_err(|error| values.hide(error))?;
         }
         if !stack.builds.is_empty() {
             deployed = deployed_services(name, client).await?;
@@ -144,9 +153,17 @@ impl ComposeArgs {
 
         let mut manifest = manifest_of(&stack);
         manifest.project = identify(&stack.dir);
+        manifest.builds = images.by_name.into_values().map(|it| it.record).collect();
+        manifest.images_from = promotion.as_ref().map(|it| it.origin.clone());
+
         let mut notes = stack.notes;
         let mut pinner =
             ImagePinner::new(self.resolve_image, stack.dialect, self.with_registry_auth);
+        if let Some(promotion) = &promotion {
+            let checked = promotion.check(&manifest.services, &deployed, &commit.id);
+            notes.extend(checked.map_err(|error| values.hide(error))?);
+            pinner.promote(&promotion.manifest.services);
+        }
         for service in &mut manifest.services {
             notes.extend(pinner.complete(service, &deployed, client, console).await?);
         }
@@ -169,6 +186,11 @@ impl ComposeArgs {
             request,
             notes,
             values,
+            phases: Phases {
+                build: images.build_time,
+                push: images.push_time,
+                ..Phases::default()
+            },
         })
     }
 }
@@ -217,6 +239,7 @@ async fn submit_and_watch(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    let started = Instant::now();
     let loader = args.compose.open()?;
     trace.stack = Some(loader.stack_name().to_owned());
 
@@ -239,8 +262,14 @@ async fn submit_and_watch(
         options.apply_to(&mut proposal.request);
 
         if let Some(mut watcher) = proposal.submit(options, client, console).await? {
+            let submitted = Instant::now();
             let result = watcher.watch_to_end(&proposal.request, console).await;
             trace.release = Some(watcher.status);
+
+            if options.shows_details && !options.is_quiet {
+                proposal.phases.rollout = submitted.elapsed();
+                console.note(&proposal.phases.describe(started.elapsed()));
+            }
             return result;
         }
     }

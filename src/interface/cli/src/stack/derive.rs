@@ -70,6 +70,7 @@ impl Derivation<'_> {
             request,
             notes: merged.stack.notes,
             values,
+            phases: Default::default(),
         })
     }
 
@@ -201,6 +202,8 @@ fn merge_stack(
 
     let mut manifest = manifest_of(&new);
     manifest.project = stored.project.clone();
+    manifest.builds = stored.builds.clone();
+    manifest.images_from = stored.images_from.clone();
     keep_versions(&mut manifest.objects, stored, base, &new)?;
     Ok(Merged {
         stack: new,

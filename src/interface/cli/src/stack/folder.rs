@@ -29,10 +29,9 @@ pub(super) use paths::mounts_of;
 pub(super) use project::Project;
 
 use super::DeployedServices;
-use super::build::{BuildArgs, provide_images};
+use super::build::{ImageProvider, ProvidedImages};
 use super::validate::{check_architectures, check_project};
 use super::volumes::check_external_volumes;
-use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::Node;
@@ -42,11 +41,10 @@ use peer_compose::Stack;
 pub async fn provide_local_parts(
     stack: &mut Stack,
     services: &DeployedServices,
-    build: &BuildArgs,
-    is_quiet: bool,
-    client: &Client,
+    provider: ImageProvider<'_>,
     console: &mut Console,
-) -> Result<(), CliError> {
+) -> Result<ProvidedImages, CliError> {
+    let ImageProvider { args, client, .. } = provider;
     let project = Project::open(&stack.files, stack).await?;
     let mut deployed = paths::DeployedMounts::new();
     for (name, service) in services {
@@ -57,18 +55,18 @@ pub async fn provide_local_parts(
     check_project(stack)?;
     check_architectures(stack, &client.get::<Vec<Node>>("/nodes").await?)?;
     check_external_volumes(stack, client).await?;
-    if !build.no_build {
+    if args.builds() {
         leaks::check_builds(stack, &project, &paths.data)?;
     }
 
-    let image_ids = provide_images(stack, &project, build, is_quiet, client, console).await?;
+    let mut images = provider.provide(stack, &project, console).await?;
     // A mask is a volume that only hid a part of a mounted source folder. It is needless once the
     // image provides those sources.
-    let masks = masks::remove_masks(stack, &paths.sources, &image_ids, &deployed).await?;
-    content::provide_content(&mut paths.contents, stack, build.dry_run, client, console).await?;
+    let masks = masks::remove_masks(stack, &paths.sources, &mut images, &deployed).await?;
+    content::provide_content(&mut paths.contents, stack, args.dry_run, client, console).await?;
 
     for line in paths.lines.iter().chain(&masks) {
         console.line(&format!("Path {line}"))?;
     }
-    Ok(())
+    Ok(images)
 }

@@ -61,11 +61,16 @@ fn row(release: &ReleaseSummary, no_trunc: bool, now: Timestamp) -> Row {
         error = shorten(&error, MAX_ERROR_CHARS);
     }
 
+    let mut cause = release.description.clone();
+    if let Some(origin) = &release.images_from {
+        cause.push_str(&format!(", images of {} {}", origin.stack, origin.release));
+    }
+
     let number = release.number.to_string();
     let cells = vec![
         number.clone(),
         release.state.to_string(),
-        release.description.clone(),
+        cause,
         release.client.clone(),
         commit,
         format_ago(&release.submitted, now),
@@ -76,6 +81,7 @@ fn row(release: &ReleaseSummary, no_trunc: bool, now: Timestamp) -> Row {
     for (name, value) in [
         ("Commit", json!(release.commit)),
         ("HasLocalChanges", json!(release.has_local_changes)),
+        ("ImagesFrom", json!(release.images_from)),
         ("Files", json!(release.files)),
         ("CreatedAt", json!(release.submitted)),
         ("EndedAt", json!(release.ended)),

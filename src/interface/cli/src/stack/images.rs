@@ -19,7 +19,7 @@ use crate::images::reference::{self, CredentialPolicy, Registries};
 use clap::ValueEnum;
 use peer_api_types::{ManifestService, Service, ServiceSpec, VolumeList, VolumeState};
 use peer_compose::{Dialect, IMAGE_LABEL, Rule};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of `--resolve-image`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -35,6 +35,8 @@ pub struct ImagePinner {
     resolve: ResolveImage,
     registries: Registries,
     bound: BoundServices,
+    /// The specs of the release whose images are promoted, by their keys.
+    promoted: BTreeMap<String, ServiceSpec>,
 }
 
 impl ImagePinner {
@@ -49,7 +51,14 @@ impl ImagePinner {
             resolve,
             registries: Registries::new(policy),
             bound: BoundServices::default(),
+            promoted: BTreeMap::new(),
         }
+    }
+
+    /// Makes a tag stand for the digest that it has among `services`.
+    pub fn promote(&mut self, services: &[ManifestService]) {
+        let specs = services.iter().map(|it| (it.key.clone(), it.spec.clone()));
+        self.promoted = specs.collect();
     }
 
     /// Completes one service. Returns a note for the plan if it does not follow a moved tag.
@@ -66,7 +75,7 @@ impl ImagePinner {
         let mut note = None;
         if !service.is_built {
             let old = deployed.get(service.name());
-            note = pin(&mut service.spec, old, self, client, console).await?;
+            note = pin(service, old, self, client, console).await?;
 
             if let Some(warning) = self.registries.missing_credentials(&image) {
                 console.warn_once(&warning);
@@ -105,7 +114,7 @@ impl BoundServices {
 /// Pins the image to a digest according to `--resolve-image`. Returns a note for the plan if the
 /// service does not follow a tag that has moved.
 async fn pin(
-    spec: &mut ServiceSpec,
+    ManifestService { key, spec, .. }: &mut ManifestService,
     old: Option<&Service>,
     pinner: &mut ImagePinner,
     client: &Client,
@@ -121,7 +130,7 @@ async fn pin(
 
     match (resolve, old_with_same_name) {
         (ResolveImage::Changed | ResolveImage::Never, Some(old)) => {
-            keep_image(spec, old);
+            keep_image(spec, &old.spec);
             return Ok(None);
         }
         (ResolveImage::Never, None) => return Ok(None),
@@ -131,9 +140,18 @@ async fn pin(
     // The remaining cases query the registry. Unlike `old_with_same_name`, this compares the image
     // that the service runs, and not its label.
     let old_with_same_tag = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
-    if let Err(error) = pinner.registries.pin(spec, client).await {
+    let lookup = pinner.registries.pin(spec, client).await;
+
+    // A promotion replaces the result of the lookup, which still shows if credentials are needed.
+    let candidates = pinner.promoted.get(key).into_iter();
+    let promoted = candidates
+        .chain(pinner.promoted.values())
+        .find(|it| it.image() != tag && reference::is_same_or_pinned(it.image(), &tag));
+    if let Some(promoted) = promoted {
+        keep_image(spec, promoted);
+    } else if let Err(error) = lookup {
         if let Some(old) = old_with_same_tag {
-            keep_image(spec, old);
+            keep_image(spec, &old.spec);
             console.warn_once(&format!(
                 "{error}; services that have it stay on their version"
             ));
@@ -155,7 +173,7 @@ async fn pin(
         return Ok(None);
     }
 
-    keep_image(spec, old);
+    keep_image(spec, &old.spec);
     Ok(Some(format!(
         "service {} keeps its image, although {tag} may have changed, because it has a volume; to \
          update it, add --resolve-image always",
@@ -164,11 +182,11 @@ async fn pin(
 }
 
 /// Gives `spec` the image of `old`, and the platforms of that image.
-fn keep_image(spec: &mut ServiceSpec, old: &Service) {
-    spec.container_mut().image = Some(old.spec.image().to_owned());
+fn keep_image(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    spec.container_mut().image = Some(old.image().to_owned());
 
     let placement = spec.task_mut().placement.get_or_insert_default();
-    placement.platforms = old.spec.placement().and_then(|old| old.platforms.clone());
+    placement.platforms = old.placement().and_then(|old| old.platforms.clone());
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ Examples:
   peer -H ssh://root@node1 deploy               from a machine outside the cluster
   peer deploy -e staging                        add compose.staging.yaml and .env.staging
   peer deploy -e preview shop-pr-42 --ttl 3d    deploy a preview that removes itself
+  peer deploy -e production --images-from shop-staging
+                                                run what staging has tested, without a build
+  peer deploy --builder ssh://root@node1        build on another machine
   peer deploy --dry-run                         show what would change
   peer deploy --print --show-values             show the project, like docker compose config
   peer deploy -c compose.yaml -c prod.yaml --build-arg VERSION=1.3 shop";

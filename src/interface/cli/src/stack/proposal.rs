@@ -1,6 +1,7 @@
 //! A release before the cluster has accepted it: its plan, and its submission.
 
 use super::diff::print_plan;
+use super::report::Phases;
 use super::stack_path;
 use super::watch::{ReleaseWatcher, WatchOptions};
 use crate::client::Client;
@@ -20,6 +21,8 @@ pub struct Proposal {
     /// Lines for the plan, about the client's own decisions.
     pub notes: Vec<String>,
     pub values: HiddenValues,
+    /// How long its preparation has taken.
+    pub phases: Phases,
 }
 
 /// The values of a stack's variables, which no message may quote.

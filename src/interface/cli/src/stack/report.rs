@@ -1,4 +1,5 @@
-//! The results of `peer stack deploy` and `peer stack diff` for `--format`.
+//! The results of `peer stack deploy` and `peer stack diff`: their duration, and the output
+//! for `--format`.
 
 use super::watch::describe_change;
 use super::{services_with_status, stack_status};
@@ -10,6 +11,7 @@ use crate::template::FormatTemplate;
 use peer_api_types::{ReleaseStatus, Service};
 use serde::Serialize;
 use serde_json::json;
+use std::time::Duration;
 
 /// A parsed `--format` value.
 pub enum Format {
@@ -34,6 +36,29 @@ impl Format {
             Self::Json => console.line(&value.to_string()),
             Self::Template(template) => console.line(&template.render(&value)?),
         }
+    }
+}
+
+/// The durations of a deploy's phases.
+#[derive(Default)]
+pub struct Phases {
+    pub build: Duration,
+    pub push: Duration,
+    /// From the submission of the release to its end, with hooks and the monitoring of new tasks.
+    pub rollout: Duration,
+}
+
+impl Phases {
+    /// Returns the last line of a deploy that has taken `total`. The rest of that was its plan.
+    pub fn describe(&self, total: Duration) -> String {
+        let plan = total.saturating_sub(self.build + self.push + self.rollout);
+        let [total, build, push, plan, rollout] =
+            [total, self.build, self.push, plan, self.rollout].map(|it| it.as_secs_f64());
+
+        format!(
+            "Took {total:.1} s: build {build:.1} s, push {push:.1} s, plan {plan:.1} s, rollout \
+             {rollout:.1} s"
+        )
     }
 }
 

@@ -129,6 +129,12 @@ impl Registries {
         })
     }
 
+    /// Returns the digest that the registry has for `image`, if it responds.
+    pub async fn digest_of(&mut self, image: &str, client: &Client) -> Option<String> {
+        let found = self.look_up(image, client).await.found.ok()?;
+        Some(found.descriptor.digest)
+    }
+
     /// Returns the credentials to send with a service that has `image`. Returns `None` if there are
     /// none, or if the policy withholds them. Call [`Self::pin`] first.
     pub fn auth_to_send(&mut self, image: &str) -> Result<Option<String>, CliError> {

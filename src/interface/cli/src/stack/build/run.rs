@@ -11,11 +11,18 @@ use crate::error::CliError;
 use crate::local_engine;
 use crate::stack::folder::Project;
 use peer_compose::DockerfileSource;
+use peer_model::images::ImageRef;
 use serde::Deserialize;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::{fs, io};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
+
+const ID_FILE: &str = "id";
+const METADATA_FILE: &str = "metadata";
 
 /// The settings that all builds of a deploy share.
 pub struct Runner<'a> {
@@ -34,28 +41,39 @@ struct Metadata {
 }
 
 impl Runner<'_> {
-    /// Runs a build, and returns the id of its image.
-    pub async fn build(
+    /// Returns false if `job` may read an image of the other `jobs` that is not among its bases.
+    pub fn knows_bases(&self, job: &BuildJob, jobs: &[BuildJob]) -> bool {
+        let images = jobs.iter().flat_map(|other| &other.images);
+        let mut names = images.map(|image| ImageRef::parse(image).name);
+        let is_named = names.any(|name| self.args.build_arg.iter().any(|it| it.contains(name)));
+
+        !is_named && self.project.contexts.contains_key(&job.images[0])
+    }
+
+    /// Returns the build of `job`. With `is_concurrent`, other builds write their output meanwhile.
+    pub async fn prepare(
         &self,
         job: &BuildJob,
         builder: &Builder,
+        is_concurrent: bool,
         console: &mut Console,
-    ) -> Result<String, CliError> {
+    ) -> Result<PreparedBuild, CliError> {
         let names = job.images.join(", ");
         console.note(&format!("Building {names} for {}", job.platform));
 
         let file_error = |error| CliError::new(format!("cannot build {names}: {error}"));
-        let dir = tempfile::tempdir().map_err(file_error)?;
-        let id_file = dir.path().join("id");
-        let metadata_file = dir.path().join("metadata");
+        let dir = tempfile::tempdir();
+        let dir = dir.map_err(|error| file_error(error).hint("set TMPDIR to a writable folder"))?;
 
         let mut command = builder.command(&job.build);
-        command.arg("--iidfile").arg(&id_file);
+        command.arg("--iidfile").arg(dir.path().join(ID_FILE));
         if let Some(dockerfile) = self.dockerfile(job, dir.path()).map_err(file_error)? {
             command.arg("--file").arg(dockerfile);
         }
         if builder.is_buildx() {
-            command.arg("--metadata-file").arg(&metadata_file);
+            command
+                .arg("--metadata-file")
+                .arg(dir.path().join(METADATA_FILE));
             add_buildx_flags(&mut command, job, console).await;
         }
 
@@ -87,9 +105,12 @@ impl Runner<'_> {
             job.images.iter().chain(&job.build.tags),
         );
         command.arg("--").arg(&job.build.context);
-        self.run(command, &format!("cannot build {names}")).await?;
 
-        read_id(&id_file, &metadata_file).await.map_err(file_error)
+        let prefix = is_concurrent.then(|| format!("{} | ", job.images[0]));
+        Ok(PreparedBuild {
+            step: self.step(command, format!("cannot build {names}"), prefix),
+            dir,
+        })
     }
 
     /// Returns the value of `--file`. It is in the temporary `dir` if the Dockerfile is inline, or
@@ -119,32 +140,89 @@ impl Runner<'_> {
         for base in &job.other_bases {
             let mut command = local_engine::docker();
             command.args(["pull", "--platform", &job.platform, "--", base]);
-            self.run(command, &format!("cannot pull {base}")).await?;
+            self.step(command, format!("cannot pull {base}"), None)
+                .run()
+                .await?;
         }
         Ok(())
     }
 
-    /// Runs docker, and shows its output. An error starts with `failure`.
-    async fn run(&self, mut command: Command, failure: &str) -> Result<(), CliError> {
+    fn step(&self, command: Command, failure: String, prefix: Option<String>) -> Step {
+        Step {
+            command,
+            failure,
+            prefix,
+            is_quiet: self.is_quiet,
+        }
+    }
+}
+
+/// A build that has not started.
+pub struct PreparedBuild {
+    step: Step,
+    /// Gets the files with the build's result.
+    dir: TempDir,
+}
+
+impl PreparedBuild {
+    /// Runs the build, and returns the id of its image.
+    pub async fn run(mut self) -> Result<String, CliError> {
+        self.step.run().await?;
+
+        let dir = self.dir.path();
+        let id = read_id(&dir.join(ID_FILE), &dir.join(METADATA_FILE)).await;
+        id.map_err(|error| CliError::new(format!("{}: {error}", self.step.failure)))
+    }
+}
+
+/// A run of docker whose output the user sees.
+struct Step {
+    command: Command,
+    /// The start of its error.
+    failure: String,
+    /// The start of each line of its output, if it does not have the terminal to itself.
+    prefix: Option<String>,
+    is_quiet: bool,
+}
+
+impl Step {
+    async fn run(&mut self) -> Result<(), CliError> {
+        let command = &mut self.command;
         command.stdin(Stdio::null()).kill_on_drop(true);
 
         // Standard output is for the result of the deploy.
+        command.stdout(io::stderr());
+        if self.prefix.is_some() {
+            command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        }
         if self.is_quiet {
             command.stdout(Stdio::null());
-        } else {
-            command.stdout(io::stderr());
         }
 
-        let status = command.status().await;
-        let status =
-            status.map_err(|error| CliError::new(format!("cannot run docker: {error}")))?;
+        let cannot_run = |error| CliError::new(format!("cannot run docker: {error}"));
+        let mut child = command.spawn().map_err(cannot_run)?;
+        let prefix = self.prefix.as_deref().unwrap_or_default();
+        tokio::join!(
+            show_lines(child.stdout.take(), prefix),
+            show_lines(child.stderr.take(), prefix)
+        );
+
+        let status = child.wait().await.map_err(cannot_run)?;
         if !status.success() {
-            return Err(
-                CliError::new(format!("{failure}: docker ended with {status}"))
-                    .hint("see its output above; no service was changed"),
-            );
+            let message = format!("{}: docker ended with {status}", self.failure);
+            return Err(CliError::new(message).hint("see its output above; no service was changed"));
         }
         Ok(())
+    }
+}
+
+/// Copies `output` to stderr, with `prefix` before each line.
+async fn show_lines(output: Option<impl AsyncRead + Unpin>, prefix: &str) {
+    let Some(output) = output else { return };
+
+    let mut lines = BufReader::new(output).split(b'\n');
+    while let Ok(Some(line)) = lines.next_segment().await {
+        let _ = io::stderr().write_all(&[prefix.as_bytes(), &line, b"\n"].concat());
     }
 }
 

@@ -8,10 +8,10 @@ use super::files::is_placeholder_of_size;
 use super::paths::{DeployedMounts, Sources, escape};
 use crate::error::CliError;
 use crate::local_engine::docker;
+use crate::stack::build::{ProvidedImage, ProvidedImages};
 use peer_api_types::{Mount, MountType};
 use peer_compose::Stack;
 use peer_engine::images::has_files;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::io::AsyncReadExt;
@@ -19,18 +19,17 @@ use tokio::io::AsyncReadExt;
 /// How much of a directory's archive is searched for a file.
 const MAX_ARCHIVE_BYTES: u64 = 1024 * 1024;
 
-/// Removes the masks from `stack`, and returns a line of the plan for each. `image_ids` has the local
-/// id of each built image.
+/// Removes the masks from `stack`, and returns a line of the plan for each.
 pub async fn remove_masks(
     stack: &mut Stack,
     all_sources: &[Sources],
-    image_ids: &BTreeMap<String, String>,
+    images: &mut ProvidedImages,
     deployed: &DeployedMounts,
 ) -> Result<Vec<String>, CliError> {
     let mut lines = Vec::new();
 
     for sources in all_sources {
-        let Some(image) = image_ids.get(&sources.image) else {
+        let Some(image) = images.by_name.get_mut(&sources.image) else {
             continue;
         };
         let service = &mut stack.services[sources.service];
@@ -70,8 +69,28 @@ fn is_anonymous_data(mount: &Mount) -> bool {
     is_anonymous && mount.read_only != Some(true)
 }
 
-/// Returns true if a local image has a file below `path`.
-async fn image_has_files(image: &str, path: &str) -> Result<bool, CliError> {
+/// Returns true if the image has a file below `path`. Its record keeps the result for a promotion.
+async fn image_has_files(image: &mut ProvidedImage, path: &str) -> Result<bool, CliError> {
+    if let Some(has_files) = image.record.has_files.get(path) {
+        return Ok(*has_files);
+    }
+
+    let Some(local) = &image.local else {
+        let message = format!(
+            "cannot promote the image: the volume at {} may hide its files, and the other stack's \
+             deploy has not examined that path",
+            escape(path)
+        );
+        return Err(CliError::new(message)
+            .hint("name or remove that volume, or deploy without --images-from"));
+    };
+
+    let has_files = local_image_has_files(&local.id, path).await?;
+    image.record.has_files.insert(path.to_owned(), has_files);
+    Ok(has_files)
+}
+
+async fn local_image_has_files(image: &str, path: &str) -> Result<bool, CliError> {
     let failure =
         |reason: &str| CliError::new(format!("cannot read {path} in the built image: {reason}"));
 
