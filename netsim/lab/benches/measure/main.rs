@@ -9,7 +9,6 @@
 )]
 
 mod commands;
-mod compose;
 mod deploy;
 mod engines;
 mod network;
@@ -62,10 +61,9 @@ enum Benchmark {
     /// Compare PostgreSQL on a standby volume with a plain one, and measure its failovers (needs
     /// btrfs-progs)
     Standby(standby::Options),
-    /// Compare the deploy of a small change with one export of its image
+    /// Compare deploys on three nodes with Compose on one engine, and with docker save (needs
+    /// docker-compose)
     Deploy(Rounds),
-    /// Compare a deploy on three nodes with Compose on one engine (needs docker-compose)
-    Compose(Rounds),
     /// Time the daily commands through each interface, at two sizes
     Commands,
     /// Measure many agents on loopback with the built-in engine (needs neither root nor Docker)
@@ -97,7 +95,6 @@ fn main() -> Result<()> {
         Benchmark::Backup(options) => volumes::run_backup(&target, &options),
         Benchmark::Standby(options) => standby::run(&target, &options),
         Benchmark::Deploy(rounds) => deploy::run(&target, rounds),
-        Benchmark::Compose(rounds) => compose::run(&target, rounds),
         Benchmark::Commands => commands::run(&target),
         Benchmark::Scale(options) => scale::run(&target, &options),
     }
