@@ -155,7 +155,17 @@ fn interface_bytes(cluster: &Cluster, node: usize) -> u64 {
 /// Pushes `layered:1` from the engine of node 1 through node 2, and returns the output.
 fn push_layered(cluster: &Cluster) -> String {
     let host = agent_host(cluster, 2);
-    cluster.run(1, &format!("peer -H {host} image push layered:1 2>&1"))
+    let engine = cluster.lab.engine_socket(1);
+    let push = format!(
+        "DOCKER_HOST=unix://{} peer -H {host} image push layered:1 2>&1",
+        engine.display()
+    );
+
+    // From another network namespace, the engine is like one in a virtual machine.
+    match cluster.lab.image_store(1).unwrap() {
+        ImageStore::Classic => cluster.run(1, &push),
+        ImageStore::Containerd => cluster.run(2, &push),
+    }
 }
 
 #[test]
@@ -182,7 +192,9 @@ pub fn check_small_change(cluster: Cluster) {
 
     // The builder has exported no whole image, and has no new name.
     let events = cluster.run(1, "docker events --since 1 --until 0s --filter event=save");
-    assert_eq!(events.trim(), "", "{summary}");
+    let built = cluster.docker(1, &["image", "inspect", "-f", "{{.Id}}", "layered:1"]);
+    assert!(!events.contains(built.trim()), "{events}");
+    assert!(!summary.contains("reading all layers"), "{summary}");
     assert!(!cluster.docker(1, &["image", "ls"]).contains("peer-export"));
 
     // A task fetches the new layer on demand.

@@ -1,57 +1,57 @@
-//! Reads only the top layers of a local image.
+//! Reads only the top layers of a local image, where `docker save` would read all.
 //!
-//! `docker save` reads all layers. A push is the only call that can skip some, so the engine pushes
-//! the image to a `registry` that exists for this purpose. A push names a layer by the digest of its
-//! compressed form, and only the manifest at its end shows which layer that is. The registry
-//! therefore first claims to have all layers. If some are needed, a second push gets those.
-//!
-//! The classic image store knows that digest only for a layer that it has pulled or pushed. It sends
-//! any other layer in the first push.
+//! Each image store has one way to do that: `selection` is for the containerd store, and `push` for
+//! the classic one. Both give the engine a temporary tag, and keep the layers in files without names,
+//! so that no file outlives the process.
 
+mod push;
 mod registry;
+mod selection;
 
 use super::LocalImage;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::local_engine::{self, docker, output_of};
+use crate::local_engine::{docker, output_of};
 use crate::transfer::StatusLine;
-use peer_engine::images::LayerFile;
+use peer_engine::images::{BlobFile, ImageError, LayerFile};
 use peer_model::units::format_size;
-use registry::{Blob, Claim, REPOSITORY, Registry};
 use serde::Deserialize;
-use serde_json::Value;
-use std::collections::BTreeSet;
-use std::io::{Read, Seek};
-use std::process::Stdio;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::io::{self, Read, Seek};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
-use tokio::process::{Child, Command};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-/// How long an engine may take to contact the registry. One in a virtual machine has another
-/// loopback interface, and may wait much longer for a response there.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The name is constant, because an engine records each repository to which it has pushed a layer.
+const REPOSITORY: &str = "peer-export";
 /// The age at which the tag of an export cannot belong to a running one.
 const STALE_NAME_AGE: jiff::SignedDuration = jiff::SignedDuration::from_hours(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The config and the top layers of an image. Dropping it deletes the files.
+/// Blobs by their digests.
+type Blobs = BTreeMap<String, BlobFile>;
+
+/// The config and the top layers of an image.
 pub struct Export {
     pub config: Vec<u8>,
     pub layers: Vec<LayerFile>,
 }
 
-/// The reason why an engine cannot export an image in this way.
+/// The reason why an engine cannot export a part of an image.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    #[error("the engine does not reach this machine's loopback interface")]
+    #[error("the engine has the classic image store, and is not on this machine's network")]
     Unreachable,
-    #[error("the engine has pushed an incomplete or another image")]
+    #[error("the engine has sent an incomplete or another image")]
     Incomplete,
     #[error("{}", .0.message())]
     Docker(#[from] CliError),
     #[error(transparent)]
-    Io(#[from] std::io::Error),
+    Archive(#[from] ImageError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 /// A manifest, or an index with one manifest for each platform.
@@ -63,19 +63,67 @@ struct Manifest {
     layers: Vec<Descriptor>,
 }
 
-#[derive(Default, Deserialize)]
+/// A reference to a blob.
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Descriptor {
+pub struct Descriptor {
     media_type: String,
     digest: String,
+    size: u64,
     platform: Platform,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct Platform {
     os: String,
     architecture: String,
+}
+
+/// The parameters of one export.
+struct Reader<'a> {
+    image: &'a LocalImage,
+    known_layers: usize,
+    /// The temporary tag: the time in seconds, a hyphen, and random digits.
+    tag: String,
+    /// The number of bytes so far.
+    bytes: Arc<AtomicU64>,
+}
+
+impl Reader<'_> {
+    fn needed<'m>(&self, manifest: &'m Manifest) -> impl Iterator<Item = &'m Descriptor> + use<'m> {
+        let layers = manifest.layers.iter().skip(self.known_layers);
+        layers.chain([&manifest.config])
+    }
+
+    async fn read(&self) -> Result<Export, ExportError> {
+        let (manifest, blobs) = match &self.image.descriptor {
+            Some(top) => selection::read(top, self).await?,
+            None => push::read(self).await?,
+        };
+
+        let config = content_of(&manifest.config, &blobs)?;
+        let parsed: Value = serde_json::from_slice(&config).unwrap_or_default();
+        let diff_ids = &self.image.root_fs.layers;
+        if parsed["rootfs"]["diff_ids"] != json!(diff_ids)
+            || manifest.layers.len() != diff_ids.len()
+        {
+            return Err(ExportError::Incomplete);
+        }
+
+        let mut layers = Vec::new();
+        for layer in manifest.layers.iter().skip(self.known_layers) {
+            layers.push(LayerFile {
+                digest: layer.digest.clone(),
+                blob: blobs
+                    .get(&layer.digest)
+                    .ok_or(ExportError::Incomplete)?
+                    .clone(),
+                is_compressed: !layer.media_type.ends_with("tar"),
+            });
+        }
+        Ok(Export { config, layers })
+    }
 }
 
 impl Export {
@@ -86,43 +134,19 @@ impl Export {
         console: Option<&mut Console>,
     ) -> Result<Self, ExportError> {
         let now = jiff::Timestamp::now();
-        let registry = Registry::start(now).await?;
-        let _tunnel = open_tunnel(registry.port).await?;
-
-        let name = registry.image_name();
-        run(&["tag", &image.id, &name]).await?;
-        let pushed = tokio::select! {
-            pushed = push_layers(image, known_layers, &registry) => pushed,
-            never = show_progress(&registry, console) => never,
+        let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
+        let random = random.map_err(|_| io::Error::other("no random numbers"))?;
+        let reader = Reader {
+            image,
+            known_layers,
+            tag: format!("{}-{}", now.as_second(), hex::encode(random.expose())),
+            bytes: Arc::default(),
         };
-        tokio::join!(remove_name(&name), remove_stale_names(now));
 
-        let manifest = pushed?;
-        let blob = |it: &Descriptor| registry.blob(&it.digest).ok_or(ExportError::Incomplete);
-
-        let mut config = Vec::new();
-        let mut file = blob(&manifest.config)?.file;
-        file.rewind()?;
-        file.read_to_end(&mut config)?;
-
-        let parsed: Value = serde_json::from_slice(&config).unwrap_or_default();
-        let is_same_image = parsed["rootfs"]["diff_ids"] == serde_json::json!(image.root_fs.layers);
-        if !is_same_image || manifest.layers.len() != image.root_fs.layers.len() {
-            return Err(ExportError::Incomplete);
+        tokio::select! {
+            (export, ()) = futures_util::future::join(reader.read(), remove_stale_names(now)) => export,
+            never = show_progress(&reader.bytes, console) => never,
         }
-
-        let mut layers = Vec::new();
-        for layer in manifest.layers.iter().skip(known_layers) {
-            let Blob { file, size } = blob(layer)?;
-            layers.push(LayerFile {
-                digest: layer.digest.clone(),
-                file,
-                size,
-                is_compressed: !layer.media_type.ends_with("tar"),
-            });
-        }
-
-        Ok(Self { config, layers })
     }
 
     /// Returns the config of an image that has only the first `count` layers of this one.
@@ -139,74 +163,16 @@ impl Export {
     }
 }
 
-/// Pushes `image` until the registry has its config and the layers after `known_layers`. Returns
-/// its manifest.
-async fn push_layers(
-    image: &LocalImage,
-    known_layers: usize,
-    registry: &Registry,
-) -> Result<Manifest, ExportError> {
-    // In the classic store, the id is the digest of the config.
-    if known_layers > 0 {
-        registry.claim(Claim::AllExcept(image.id.clone()));
-    }
-    let manifest = push(image, registry).await?;
+fn content_of(blob: &Descriptor, blobs: &Blobs) -> Result<Vec<u8>, ExportError> {
+    let mut file = &*blobs.get(&blob.digest).ok_or(ExportError::Incomplete)?.file;
 
-    let has = |blob: &Descriptor| registry.blob(&blob.digest).is_some();
-    if has(&manifest.config) && manifest.layers.iter().skip(known_layers).all(has) {
-        return Ok(manifest);
-    }
-
-    // An image can repeat a known layer further up.
-    let digests = || manifest.layers.iter().map(|layer| layer.digest.clone());
-    let known = BTreeSet::from_iter(digests().take(known_layers));
-    let needed = BTreeSet::from_iter(digests().skip(known_layers));
-    registry.claim(Claim::Only(&known - &needed));
-    push(image, registry).await
+    let mut content = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut content)?;
+    Ok(content)
 }
 
-/// Runs one push, and returns the manifest for the platform of `image`.
-async fn push(image: &LocalImage, registry: &Registry) -> Result<Manifest, ExportError> {
-    let mut command = docker();
-    command.arg("push").env_remove("DOCKER_CONTENT_TRUST");
-    command
-        .args(image.platform_flag())
-        .arg(registry.image_name());
-    command.stdin(Stdio::null()).kill_on_drop(true);
-
-    // A request that has already arrived comes first.
-    let mut pushing = std::pin::pin!(command.output());
-    tokio::select! {
-        biased;
-        contact = timeout(CONTACT_TIMEOUT, registry.contacted()) => {
-            contact.map_err(|_| ExportError::Unreachable)?;
-        }
-        ended = &mut pushing => return Err(ended.map_or_else(Into::into, |_| ExportError::Unreachable)),
-    }
-
-    let output = pushing.await?;
-    if !output.status.success() {
-        let reason = String::from_utf8_lossy(&output.stderr);
-        return Err(CliError::new(format!("docker push failed: {}", reason.trim())).into());
-    }
-    manifest_of(image, registry).ok_or(ExportError::Incomplete)
-}
-
-fn manifest_of(image: &LocalImage, registry: &Registry) -> Option<Manifest> {
-    let read = |digest| serde_json::from_slice::<Manifest>(&registry.manifest(digest)?).ok();
-
-    let top = read(None)?;
-    if top.manifests.is_empty() {
-        return Some(top);
-    }
-
-    let own = top.manifests.iter().find(|manifest| {
-        manifest.platform.os == image.os && manifest.platform.architecture == image.architecture
-    });
-    read(Some(&own?.digest))
-}
-
-async fn show_progress(registry: &Registry, console: Option<&mut Console>) -> ! {
+async fn show_progress(bytes: &AtomicU64, console: Option<&mut Console>) -> ! {
     let Some(console) = console else {
         std::future::pending::<!>().await
     };
@@ -219,7 +185,7 @@ async fn show_progress(registry: &Registry, console: Option<&mut Console>) -> ! 
         sleep(PROGRESS_INTERVAL).await;
         let text = format!(
             "reading the new layers: {}",
-            format_size(registry.received_bytes())
+            format_size(bytes.load(Ordering::Relaxed))
         );
         status.line.update(&text, status.console);
     }
@@ -237,22 +203,11 @@ impl Drop for ShownStatus<'_> {
     }
 }
 
-/// Removes a tag, unless the engine would delete its image with it. Another build can have taken the
-/// image's own name meanwhile.
-async fn remove_name(name: &str) {
-    let inspect = ["image", "inspect", "--format", "{{json .RepoTags}}", name];
-    let tags: Vec<String> = local_engine::query(&inspect).await.unwrap_or_default();
-
-    if tags.len() > 1 {
-        let _ = run(&["rmi", "--no-prune", name]).await;
-    }
-}
-
 /// Removes the tags that earlier exports have left, as after Ctrl-C.
 async fn remove_stale_names(now: jiff::Timestamp) {
     let mut list = docker();
     list.args(["image", "ls", "--format", "{{.Repository}}:{{.Tag}}"]);
-    list.arg(format!("--filter=reference=127.0.0.1:*/{REPOSITORY}"));
+    list.arg(format!("--filter=reference=*/{REPOSITORY}"));
     let listed = output_of(list, "image").await.unwrap_or_default();
 
     for name in String::from_utf8_lossy(&listed).lines() {
@@ -270,30 +225,4 @@ async fn run(args: &[&str]) -> Result<(), CliError> {
     let mut command = docker();
     command.args(args);
     output_of(command, args[0]).await.map(drop)
-}
-
-/// Forwards `port` of a remote builder's loopback interface to this machine, until the result is
-/// dropped. Returns `None` without such a builder.
-async fn open_tunnel(port: u16) -> Result<Option<Child>, ExportError> {
-    let Some(builder) = local_engine::remote_builder() else {
-        return Ok(None);
-    };
-
-    // A shared connection would keep the port open afterwards.
-    let mut ssh = Command::new("ssh");
-    ssh.args(["-T", "-a", "-x", "-S", "none", "-o", "BatchMode=yes"]);
-    ssh.args(["-o", "ExitOnForwardFailure=yes", "-R"]);
-    ssh.arg(format!("127.0.0.1:{port}:127.0.0.1:{port}"));
-    ssh.args(builder.destination.ssh_args()).arg("echo; cat");
-    ssh.stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
-    let mut child = ssh.kill_on_drop(true).spawn()?;
-
-    // The command starts after the port is open.
-    let output = child.stdout.as_mut().ok_or(ExportError::Unreachable)?;
-    match timeout(CONTACT_TIMEOUT, output.read_u8()).await {
-        Ok(Ok(_)) => Ok(Some(child)),
-        _ => Err(ExportError::Unreachable),
-    }
 }

@@ -3,6 +3,7 @@
 //! The containerd store keeps several platforms under one id. Unless a command selects one, the
 //! engine describes and exports the platform that suits its own machine.
 
+use super::export::Descriptor;
 use crate::client::UPLOAD_PART_BYTES;
 use crate::error::CliError;
 use crate::local_engine::docker;
@@ -26,6 +27,8 @@ pub struct LocalImage {
     #[serde(rename = "RootFS")]
     pub root_fs: ImageLayers,
     pub config: Option<ImageConfig>,
+    /// Its manifest or its index. Only the containerd store of Docker 28 or later reports it.
+    pub descriptor: Option<Descriptor>,
     /// The size in bytes. The containerd store reports that of the compressed layers.
     pub size: u64,
     /// The names with a digest under which registries have it.
@@ -101,36 +104,39 @@ impl LocalImage {
         image_id(self.save()?).await
     }
 
-    /// Returns the flag of docker that selects this platform, if it needs one.
-    pub fn platform_flag(&self) -> Option<String> {
-        platform_flag(self.selector.as_deref())
-    }
-
-    /// Returns the output of `docker image save`. If that fails, docker prints the reason.
+    /// Returns the whole image.
     pub fn save(&self) -> Result<ImageArchive<'static>, ImageError> {
-        let child = docker()
-            .args(["image", "save"])
-            .args(self.platform_flag())
-            .arg(&self.id)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(save_error)?;
-
-        let parts = stream::try_unfold(child, |mut child| async move {
-            let mut part = Vec::with_capacity(UPLOAD_PART_BYTES);
-            if let Some(output) = &mut child.stdout {
-                output.read_buf(&mut part).await.map_err(save_error)?;
-            }
-
-            if part.is_empty() {
-                return Ok::<_, ImageError>(None);
-            }
-            Ok(Some((Bytes::from(part), child)))
-        });
-        Ok(parts.boxed())
+        save(&self.id, self.selector.as_deref())
     }
+}
+
+/// Returns the output of `docker image save`. If that fails, docker prints the reason.
+pub(super) fn save(
+    image: &str,
+    platform: Option<&str>,
+) -> Result<ImageArchive<'static>, ImageError> {
+    let child = docker()
+        .args(["image", "save"])
+        .args(platform_flag(platform))
+        .arg(image)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(save_error)?;
+
+    let parts = stream::try_unfold(child, |mut child| async move {
+        let mut part = Vec::with_capacity(UPLOAD_PART_BYTES);
+        if let Some(output) = &mut child.stdout {
+            output.read_buf(&mut part).await.map_err(save_error)?;
+        }
+
+        if part.is_empty() {
+            return Ok::<_, ImageError>(None);
+        }
+        Ok(Some((Bytes::from(part), child)))
+    });
+    Ok(parts.boxed())
 }
 
 fn platform_flag(platform: Option<&str>) -> Option<String> {

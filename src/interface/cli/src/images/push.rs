@@ -241,7 +241,7 @@ impl Uploader<'_> {
 /// Returns the number of `layers` in their first part, or `None` if they make only one. A small rest
 /// is no part of its own.
 fn first_part(layers: &[LayerFile]) -> Option<usize> {
-    let size = |layers: &[LayerFile]| layers.iter().map(|layer| layer.size).sum::<u64>();
+    let size = |layers: &[LayerFile]| layers.iter().map(|layer| layer.blob.size).sum::<u64>();
 
     let length = (1..layers.len()).find(|length| size(&layers[..*length]) >= MIN_PART_BYTES)?;
     (size(&layers[length..]) >= MIN_PART_BYTES).then_some(length)
@@ -379,8 +379,10 @@ mod tests {
         let first = |sizes: &[u64]| {
             let layer = |size: &u64| LayerFile {
                 digest: String::new(),
-                file: tempfile::tempfile().unwrap().into(),
-                size: size * MIN_PART_BYTES / 10,
+                blob: peer_engine::images::BlobFile {
+                    file: tempfile::tempfile().unwrap().into(),
+                    size: size * MIN_PART_BYTES / 10,
+                },
                 is_compressed: true,
             };
             first_part(&Vec::from_iter(sizes.iter().map(layer)))

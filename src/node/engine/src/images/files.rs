@@ -2,10 +2,8 @@
 
 use super::gzip::compress;
 use super::tar_stream::{ArchiveWriter, ManifestEntry};
-use super::{ImageArchive, ImageError};
+use super::{BlobFile, ImageArchive, ImageError};
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 const CONFIG: &str = "config.json";
@@ -16,10 +14,8 @@ const PART_BYTES: usize = 256 * 1024;
 pub struct LayerFile {
     /// The digest of the file.
     pub digest: String,
-    /// The open file. Only one archive may read it at a time.
-    pub file: Arc<File>,
-    /// Its size in bytes.
-    pub size: u64,
+    /// The file.
+    pub blob: BlobFile,
     /// False for a plain tar archive.
     pub is_compressed: bool,
 }
@@ -57,9 +53,9 @@ async fn write(
 
         // An image can repeat a layer.
         if written.insert(name.clone()) {
-            writer.write_header(&name, layer.size).await?;
+            writer.write_header(&name, layer.blob.size).await?;
             copy(&layer, &mut writer).await?;
-            writer.write_padding(layer.size).await?;
+            writer.write_padding(layer.blob.size).await?;
         }
     }
 
@@ -73,7 +69,7 @@ async fn write(
 
 async fn copy(layer: &LayerFile, writer: &mut ArchiveWriter) -> Result<(), ImageError> {
     let failed = |error| ImageError::Transfer(format!("cannot read a layer: {error}"));
-    let mut file = tokio::fs::File::from_std(layer.file.try_clone().map_err(failed)?);
+    let mut file = tokio::fs::File::from_std(layer.blob.file.try_clone().map_err(failed)?);
     file.rewind().await.map_err(failed)?;
 
     loop {

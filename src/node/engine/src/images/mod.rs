@@ -13,13 +13,16 @@ mod files;
 mod gzip;
 pub(crate) mod oci;
 mod pack;
+mod selection;
 mod tar_stream;
 
 pub use archive::image_id;
 pub use content::{ContentFiles, ContentImage, PackError, has_files};
 pub use files::{LayerFile, pack_files};
 pub use gzip::decompress;
+pub use oci::Blob;
 pub use pack::pack;
+pub use selection::{BlobFile, selection_archive, unpack_blobs};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;

@@ -17,7 +17,7 @@ const LAYER_TYPE: &str = "application/vnd.docker.image.rootfs.diff.tar";
 
 /// A file as the store addresses it. The digest of a compressed layer is not its diff id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Blob {
+pub struct Blob {
     /// The SHA-256 digest, with its prefix `sha256:`.
     pub digest: String,
     /// The size in bytes.
@@ -25,7 +25,7 @@ pub(crate) struct Blob {
 }
 
 impl Blob {
-    pub fn new(sha256: Digest, size: u64) -> Self {
+    pub(crate) fn new(sha256: Digest, size: u64) -> Self {
         Self {
             digest: format!("sha256:{}", hex::encode(sha256)),
             size,

@@ -5,6 +5,7 @@
 //!
 //! [distribution API]: https://github.com/opencontainers/distribution-spec/blob/main/spec.md
 
+use super::{Blobs, REPOSITORY};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
@@ -12,19 +13,19 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use peer_engine::images::BlobFile;
 use ring::digest::{self, Digest, SHA256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-/// The name is constant, because an engine records each repository to which it has pushed a layer.
-pub const REPOSITORY: &str = "peer-export";
 const MAX_MANIFEST_BYTES: usize = 4 * 1024 * 1024;
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 const DIGEST_HEADER: &str = "Docker-Content-Digest";
@@ -39,7 +40,7 @@ pub enum Claim {
     Only(BTreeSet<String>),
 }
 
-/// A running registry. Dropping it ends it. Its files have no names, so none outlives the process.
+/// A running registry. Dropping it ends it.
 pub struct Registry {
     pub port: u16,
     store: Arc<Store>,
@@ -50,25 +51,17 @@ struct Store {
     tag: String,
     state: Mutex<State>,
     contacted: Notify,
+    received_bytes: Arc<AtomicU64>,
 }
 
 struct State {
     claim: Claim,
-    /// The complete blobs, by their digests.
-    blobs: BTreeMap<String, Blob>,
-    /// The content of each manifest, by its digest, and also by its tag if it has one.
-    manifests: BTreeMap<String, Bytes>,
+    blobs: Blobs,
+    /// The manifest that the engine has pushed under the tag.
+    manifest: Option<Bytes>,
     /// The blobs that are being uploaded, by their numbers.
     uploads: BTreeMap<String, PartialBlob>,
     upload_count: u64,
-    received_bytes: u64,
-}
-
-/// A blob that an engine has uploaded.
-#[derive(Clone)]
-pub struct Blob {
-    pub file: Arc<File>,
-    pub size: u64,
 }
 
 struct PartialBlob {
@@ -78,27 +71,25 @@ struct PartialBlob {
 }
 
 impl Registry {
-    /// Starts a registry on a free port. It claims nothing. The image's tag begins with `now`.
-    pub async fn start(now: jiff::Timestamp) -> io::Result<Self> {
+    /// Starts a registry on a free port. It claims nothing, and accepts an image under `tag`.
+    pub async fn start(tag: String, received_bytes: Arc<AtomicU64>) -> io::Result<Self> {
         // An engine would repeat its upload for a minute after this failure.
         tempfile::tempfile()?;
 
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let port = listener.local_addr()?.port();
 
-        let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
-        let random = random.map_err(|_| io::Error::other("no random numbers"))?;
         let store = Arc::new(Store {
-            tag: format!("{}-{}", now.as_second(), hex::encode(random.expose())),
+            tag,
             state: Mutex::new(State {
                 claim: Claim::Only(BTreeSet::new()),
                 blobs: BTreeMap::new(),
-                manifests: BTreeMap::new(),
+                manifest: None,
                 uploads: BTreeMap::new(),
                 upload_count: 0,
-                received_bytes: 0,
             }),
             contacted: Notify::new(),
+            received_bytes,
         });
 
         let mut server = JoinSet::new();
@@ -125,22 +116,12 @@ impl Registry {
         self.store.contacted.notified().await;
     }
 
-    /// Returns the number of bytes of all blobs so far.
-    pub fn received_bytes(&self) -> u64 {
-        self.store.state.lock().received_bytes
+    pub fn manifest(&self) -> Option<Bytes> {
+        self.store.state.lock().manifest.clone()
     }
 
-    /// Returns the manifest with this digest, or without one that of the image's tag.
-    pub fn manifest(&self, digest: Option<&str>) -> Option<Bytes> {
-        let state = self.store.state.lock();
-        state
-            .manifests
-            .get(digest.unwrap_or(&self.store.tag))
-            .cloned()
-    }
-
-    pub fn blob(&self, digest: &str) -> Option<Blob> {
-        self.store.state.lock().blobs.get(digest).cloned()
+    pub fn blobs(&self) -> Blobs {
+        self.store.state.lock().blobs.clone()
     }
 }
 
@@ -232,7 +213,8 @@ impl Store {
                 .unwrap_or_default();
             blob.hasher.update(&data);
             blob.size += data.len() as u64;
-            self.state.lock().received_bytes += data.len() as u64;
+            self.received_bytes
+                .fetch_add(data.len() as u64, Ordering::Relaxed);
             file.write_all(&data).await?;
         }
 
@@ -250,7 +232,7 @@ impl Store {
         self.state
             .lock()
             .blobs
-            .insert(digest.clone(), Blob { file, size });
+            .insert(digest.clone(), BlobFile { file, size });
 
         created("blobs", &digest)
     }
@@ -260,11 +242,9 @@ impl Store {
         let content = content.map_err(io::Error::other)?.to_bytes();
         let digest = digest_text(digest::digest(&SHA256, &content));
 
-        let mut state = self.state.lock();
         if reference == self.tag {
-            state.manifests.insert(self.tag.clone(), content.clone());
+            self.state.lock().manifest = Some(content);
         }
-        state.manifests.insert(digest.clone(), content);
         created("manifests", &digest)
     }
 }
