@@ -1,7 +1,7 @@
 //! The pushed images and the settings in the cluster's backup.
 
 use super::{Site, url};
-use netsim_lab::busybox_image;
+use netsim_lab::{address, busybox_image};
 
 #[test]
 fn restored_cluster_has_its_images_and_its_settings() {
@@ -11,11 +11,13 @@ fn restored_cluster_has_its_images_and_its_settings() {
     site.run(&format!(
         "mkdir {dir}/shop; cd {dir}/shop; echo built >note
          printf 'FROM {}\\nCOPY note /\\n' >Dockerfile
-         echo 'services: {{web: {{build: ., entrypoint: [sleep, 999], healthcheck: {{disable: true}},
-           deploy: {{placement: {{constraints: [node.role==worker]}}}}}}}}' >compose.yaml
+         echo 'services: {{web: {{build: ., entrypoint: [httpd, -f], healthcheck: {{disable: true}},
+           deploy: {{placement: {{constraints: [node.role==worker]}},
+             labels: {{peer.route.web: \"host=shop.test,target=80,tls=off\"}}}}}}}}' >compose.yaml
          peer node demote node2
          peer deploy
          peer image push {0}
+         peer route maintenance on shop.test --message Later
          peer cluster settings --api on",
         busybox_image(),
         dir = lab.config.dir.display()
@@ -43,5 +45,13 @@ fn restored_cluster_has_its_images_and_its_settings() {
         site.cluster.exec(2, &container, "cat /note").trim(),
         "built"
     );
-    assert!(site.run("peer cluster settings").contains("2376"));
+
+    let host = address(1);
+    let page = site.run(&format!("curl -s -H 'Host: shop.test' {host}"));
+    assert!(page.contains("Later"), "{page}");
+
+    let credential = "$(peer cert issue --client ci --role read --out -)";
+    site.run(&format!(
+        "PEER_CREDENTIAL={credential} peer -H tcp://{host}:2376 node ls"
+    ));
 }

@@ -28,6 +28,8 @@ use tokio::time::sleep;
 const REPOSITORY: &str = "peer-export";
 /// The age at which the tag of an export cannot belong to a running one.
 const STALE_NAME_AGE: jiff::SignedDuration = jiff::SignedDuration::from_hours(2);
+/// A smaller export shows no progress.
+const MIN_SHOWN_BYTES: u64 = 1024 * 1024;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Blobs by their digests.
@@ -149,6 +151,12 @@ impl Export {
         }
     }
 
+    /// Returns the id that the image has in the cluster.
+    pub fn id(&self) -> String {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &self.config);
+        format!("sha256:{}", hex::encode(digest))
+    }
+
     /// Returns the config of an image that has only the first `count` layers of this one.
     pub fn config_of_first(&self, count: usize) -> Vec<u8> {
         let mut config: Value = serde_json::from_slice(&self.config).unwrap_or_default();
@@ -183,6 +191,10 @@ async fn show_progress(bytes: &AtomicU64, console: Option<&mut Console>) -> ! {
     };
     loop {
         sleep(PROGRESS_INTERVAL).await;
+        if bytes.load(Ordering::Relaxed) < MIN_SHOWN_BYTES {
+            continue;
+        }
+
         let text = format!(
             "reading the new layers: {}",
             format_size(bytes.load(Ordering::Relaxed))

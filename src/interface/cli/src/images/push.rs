@@ -74,12 +74,19 @@ pub async fn push_again(
     let name = tagged_name(name)?;
     let started = Instant::now();
 
-    let path = with_query("/peer/images/push", &[("name", &name), ("from", pushed)]);
-    let response = client.post_stream(&path, None, IDLE_TIMEOUT).await;
-    let response = response.map_err(ApiError::for_single_attempt)?;
-
+    let response = request_again(&name, pushed, client).await?;
     let result = follow_progress(response, &name, is_quiet, console).await?;
     Ok(report(&name, result, started, is_quiet, console))
+}
+
+async fn request_again(
+    name: &str,
+    pushed: &str,
+    client: &Client,
+) -> Result<ResponseStream, ApiError> {
+    let path = with_query("/peer/images/push", &[("name", name), ("from", pushed)]);
+    let response = client.post_stream(&path, None, IDLE_TIMEOUT).await;
+    response.map_err(ApiError::for_single_attempt)
 }
 
 /// Pushes the files of a project under `name`. It prints only warnings.
@@ -160,7 +167,10 @@ impl Uploader<'_> {
         let console = (!self.is_quiet).then_some(&mut *self.console);
 
         match Export::read(self.local, known.count, console).await {
-            Ok(export) => self.send_parts(&export, known).await,
+            Ok(export) => match self.push_if_unchanged(&export).await {
+                Some(last_line) => Ok(last_line),
+                None => self.send_parts(&export, known).await,
+            },
             Err(error) => {
                 self.note(&format!("reading all layers, because {error}"));
 
@@ -169,6 +179,19 @@ impl Uploader<'_> {
                 self.send(archive, &known, false).await
             }
         }
+    }
+
+    /// Repeats an earlier push of the same image, if the cluster still has it. The first shortcut
+    /// misses that with the containerd store, whose own id of an image is not the cluster's.
+    async fn push_if_unchanged(&mut self, export: &Export) -> Option<PushProgress> {
+        if !export.layers.is_empty() {
+            return None;
+        }
+
+        let pushed = format!("{}@{}", self.name, export.id());
+        let response = request_again(self.name, &pushed, self.client).await.ok()?;
+        let last_line = read_progress(response, self.name, self.is_quiet, self.console).await;
+        last_line.ok().filter(|line| line.result.is_some())
     }
 
     async fn send_parts(
