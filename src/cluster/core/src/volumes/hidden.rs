@@ -162,7 +162,7 @@ impl<'a> SpecChange<'a> {
         let data = old.data_at(path, self.store)?;
         let is_own = match data.usage {
             Usage::Stores => true,
-            Usage::Reads => self.has_stored_in(&data) || self.starts_anew(path, &data),
+            Usage::Reads => self.has_stored_in(&data) || self.is_last_user_and_writes(path, &data),
             Usage::Discards => false,
         };
         if !is_own {
@@ -187,7 +187,7 @@ impl<'a> SpecChange<'a> {
 
     /// Returns true if the service is the last one with the `data` that it reads at `path`, and will
     /// store files there. The revision in which it wrote that data may be gone.
-    fn starts_anew(&self, path: &str, data: &MountedData) -> bool {
+    fn is_last_user_and_writes(&self, path: &str, data: &MountedData) -> bool {
         let next = self.new.data_at(path, self.store);
         next.is_some_and(|it| it.usage == Usage::Stores) && !self.has_other_writer(data)
     }
