@@ -1,7 +1,8 @@
 //! The network daemon's main loop.
 //!
-//! The daemon runs on one thread. The main loop changes the kernel's state. The DNS server, the
-//! tunnel, the probes and the agent's connection are separate tasks, so they continue meanwhile.
+//! The main loop changes the kernel's state. Such a call blocks its thread while any other process
+//! changes a link, which takes seconds on a busy machine. The DNS server and the agent's connection
+//! therefore run on a second thread, the *responder*.
 //!
 //! The agent sends the *table*: the desired addresses, routes and DNS names. A new daemon changes
 //! nothing and answers no DNS query until it has received one.
@@ -14,7 +15,7 @@ mod state;
 
 use crate::process::{self, Resources, SOCKET_FILE, Settings};
 use crate::{Context, held_ports, host, router};
-use agent_socket::serve_agents;
+use agent_socket::{AgentSocket, serve_agents};
 use peer_io_util::clock::aligned_interval;
 use peer_io_util::held_sockets::HOLD_TIME;
 use peer_io_util::task;
@@ -28,8 +29,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixListener;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 /// Interval between checks of the tunnel, the node's rules and the data directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -40,8 +42,6 @@ const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(100),
     max: CHECK_INTERVAL,
 };
-/// The daemon exits if updating the kernel takes this long. The agent then starts a new one.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The main loop. It updates the kernel's state after each event, except where an event's branch
 /// ends with `continue`.
@@ -49,9 +49,10 @@ async fn run(
     resources: Arc<Resources>,
     settings: Settings,
     warnings: mpsc::Receiver<String>,
+    responder: Handle,
 ) -> io::Result<()> {
     let notifications = host::Notifications::open().context("cannot watch the node's links")?;
-    let mut daemon = Daemon::new(resources.clone(), &settings).await?;
+    let mut daemon = Daemon::new(resources.clone(), &settings, responder.clone()).await?;
     let mut probe_reports = daemon.prober.reports();
     let mut forwarding_problems = daemon.forwarding.clone();
 
@@ -69,15 +70,19 @@ async fn run(
         listen(held_ports::SOCKET_FILE)?,
         HOLD_TIME,
     ));
-    let listener = listen(SOCKET_FILE)?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
-    task::spawn(serve_agents(
-        listener,
-        resources,
-        settings.identity(),
-        warnings,
-        input_sender,
-    ));
+    let (progress, last_progress) = watch::channel(Instant::now());
+    {
+        let _context = responder.enter();
+        task::spawn(serve_agents(AgentSocket {
+            listener: listen(SOCKET_FILE)?,
+            resources,
+            identity: settings.identity(),
+            warnings,
+            inputs: input_sender,
+            last_progress,
+        }));
+    }
 
     let socket_file = SocketFile::find(&settings)?;
     let mut check = aligned_interval(CHECK_INTERVAL);
@@ -129,9 +134,9 @@ async fn run(
             }
         }
 
-        timeout(SYNC_TIMEOUT, daemon.sync())
-            .await
-            .map_err(|_| io::Error::other("updating the router timed out"))??;
+        daemon.sync().await?;
+        progress.send_replace(Instant::now());
+
         if daemon.failure.is_some() {
             repair_at.get_or_insert(Instant::now() + RETRY_BACKOFF.delay(daemon.retries));
         }

@@ -4,9 +4,14 @@ use super::RETRY_BACKOFF;
 use crate::process::{self, Resources};
 use crate::protocol::{Connection, Report, Reporter, Request};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::UnixListener;
-use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+
+/// Pings get no response once the main loop has been stuck for this long. The agent then starts a
+/// new daemon.
+const STALL_LIMIT: Duration = Duration::from_secs(120);
 
 /// A message to the main loop.
 pub(super) enum Input {
@@ -15,15 +20,30 @@ pub(super) enum Input {
     Request(Request),
 }
 
+/// The socket for agents, and what its task needs.
+pub(super) struct AgentSocket {
+    pub listener: UnixListener,
+    pub resources: Arc<Resources>,
+    pub identity: String,
+    /// The lines of the daemon's log.
+    pub warnings: mpsc::Receiver<String>,
+    pub inputs: mpsc::UnboundedSender<Input>,
+    /// When the main loop has last updated the kernel. It does so every few seconds.
+    pub last_progress: watch::Receiver<Instant>,
+}
+
 /// Serves the agent that connected last. Pings are answered here, so that a busy main loop does not
 /// delay them.
-pub(super) async fn serve_agents(
-    listener: UnixListener,
-    resources: Arc<Resources>,
-    identity: String,
-    mut warnings: mpsc::Receiver<String>,
-    inputs: mpsc::UnboundedSender<Input>,
-) {
+pub(super) async fn serve_agents(socket: AgentSocket) {
+    let AgentSocket {
+        listener,
+        resources,
+        identity,
+        mut warnings,
+        inputs,
+        last_progress,
+    } = socket;
+
     let mut agent: Option<Connection<Report, Request>> = None;
     loop {
         let is_connected = agent.is_some();
@@ -45,6 +65,7 @@ pub(super) async fn serve_agents(
             }
             request = async { agent.as_mut()?.incoming.recv().await }, if is_connected => {
                 match request {
+                    Some(Request::Ping) if last_progress.borrow().elapsed() > STALL_LIMIT => {}
                     Some(Request::Ping) => send_if_connected(agent.as_ref(), Report::Pong),
                     Some(request) => {
                         let _ = inputs.send(Input::Request(request));

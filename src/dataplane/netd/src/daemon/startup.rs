@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use tokio::net::UnixStream;
+use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 
 /// The number of warnings that are kept while no agent is connected.
@@ -33,12 +34,21 @@ pub fn run_daemon() -> io::Result<()> {
     abort_on_panic();
     let warnings = capture_warnings();
 
-    let runtime = tokio::runtime::Builder::new_current_thread()
+    let responder = Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("peer-responder")
         .enable_all()
         .build()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (resources, settings) = Resources::receive(&mut UnixStream::from_std(stdin)?).await?;
-        run(Arc::new(resources), settings, warnings).await
+        run(
+            Arc::new(resources),
+            settings,
+            warnings,
+            responder.handle().clone(),
+        )
+        .await
     })
 }
 

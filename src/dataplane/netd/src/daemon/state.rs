@@ -33,6 +33,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -45,6 +46,8 @@ pub(super) struct Daemon {
     has_table: bool,
     /// `None` until there is a table.
     dns: Option<dns::Server>,
+    /// The runtime of the DNS server.
+    responder: Handle,
     pub(super) prober: probe::Prober,
     probe_targets: watch::Sender<probe::Targets>,
     /// Why the node does not forward its containers' packets, or `None` if it does.
@@ -80,7 +83,11 @@ struct PendingConnect {
 }
 
 impl Daemon {
-    pub(super) async fn new(resources: Arc<Resources>, settings: &Settings) -> io::Result<Self> {
+    pub(super) async fn new(
+        resources: Arc<Resources>,
+        settings: &Settings,
+        responder: Handle,
+    ) -> io::Result<Self> {
         let table = SharedTable::default();
         let namespace = &resources.namespace;
         let router = Router::new(namespace.clone(), table.clone(), settings.clone()).await?;
@@ -102,6 +109,7 @@ impl Daemon {
             router,
             has_table: false,
             dns: None,
+            responder,
             prober,
             probe_targets,
             forwarding,
@@ -287,6 +295,7 @@ impl Daemon {
         }
 
         if self.dns.is_none() {
+            let _context = self.responder.enter();
             let server = dns::Server::start(&self.resources.dns, self.table.clone());
             self.dns = Some(server.context("cannot start the DNS server")?);
         }

@@ -385,6 +385,26 @@ impl Node {
         wait_until("the daemon has halted", || !has_active_thread(daemon));
     }
 
+    /// Runs `work` while the thread of the daemon's main loop cannot run, as in a slow system call.
+    pub fn with_blocked_main_loop(&self, work: impl FnOnce()) {
+        use nix::sys::{ptrace, wait};
+
+        let threads = format!("/proc/{}/task", self.daemon().unwrap().as_raw_pid());
+        let thread = std::fs::read_dir(threads)
+            .unwrap()
+            .flatten()
+            .filter(|it| std::fs::read(it.path().join("comm")).is_ok_and(|it| it == b"peer-net\n"))
+            .filter_map(|it| it.file_name().to_str()?.parse().ok())
+            .min();
+        let thread = nix::unistd::Pid::from_raw(thread.unwrap());
+
+        ptrace::seize(thread, ptrace::Options::empty()).unwrap();
+        ptrace::interrupt(thread).unwrap();
+        wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).unwrap();
+        work();
+        ptrace::detach(thread, None).expect("the daemon was killed");
+    }
+
     /// Describes the node's links, routes and rules.
     pub fn kernel_state(&self) -> String {
         // The kernel sets this flag of a route some time after the link has changed.

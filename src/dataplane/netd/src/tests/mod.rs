@@ -705,6 +705,25 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
 }
 
 #[test]
+fn daemon_that_waits_for_the_kernel_answers_queries_and_is_kept() {
+    require_router_support();
+    let mut node = Node::new(1);
+    node.apply([Change::Ingress(Some(node.ingress))]);
+    node.add_network(1);
+    let client = node.add_container(ip(1, 10));
+    node.apply([name("db", &[ip(1, 11)])]);
+
+    // The agent replaces a daemon that has not responded for 12 s.
+    node.with_blocked_main_loop(|| {
+        let start = Instant::now();
+        wait_until("the agent has sent its pings", || {
+            assert_eq!(client.resolve("db"), ["10.1.0.11"]);
+            start.elapsed() > Duration::from_secs(14)
+        });
+    });
+}
+
+#[test]
 fn daemon_is_killed_even_after_it_has_closed_the_connection() {
     require_router_support();
     let mut node = Node::new(1);
