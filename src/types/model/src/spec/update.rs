@@ -124,10 +124,15 @@ impl ServiceSpec {
             return false;
         }
 
+        // One replica without a route may be a database, which shares its files only with a helper.
+        let has_one_task = matches!(self.mode, Mode::Replicated(..=1) | Mode::Global);
+        if self.shares_volumes() && (self.has_route_target() || !has_one_task) {
+            return true;
+        }
+
         // Even files that do not matter can break a second program, as a lock file does.
         let mut written = self.written_data().into_iter();
-        self.shares_volumes()
-            || written.all(|data| data.usage == Usage::Discards && is_anonymous_volume(&data.name))
+        written.all(|data| data.usage == Usage::Discards && is_anonymous_volume(&data.name))
     }
 
     /// Returns true if the environment or the hostname has a `.Task` template.

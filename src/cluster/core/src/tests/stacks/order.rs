@@ -18,6 +18,14 @@ fn with_uploads(service: Json) -> Json {
     with_mounts(service, &[volume("shop_up", "/up")])
 }
 
+fn with_shared_uploads(service: Json) -> Json {
+    with_label(with_uploads(service), "peer.volume.shared", "true")
+}
+
+fn with_route(service: Json) -> Json {
+    with_label(service, "peer.route.a", "host=a.example,target=80")
+}
+
 fn set(mut service: Json, key: &str, value: Json) -> Json {
     service["Spec"][key] = value;
     service
@@ -44,17 +52,12 @@ fn service_with_traffic_starts_first_unless_its_tasks_must_not_overlap() {
     let overlapping: [fn(Json) -> Json; 4] = [
         |it| it,
         |it| set(it, "UpdateConfig", json!({"Parallelism": 2})),
-        |it| with_label(with_uploads(it), "peer.volume.shared", "true"),
-        |it| {
-            with_label(
-                set(it, "EndpointSpec", json!({})),
-                "peer.route.a",
-                "host=a.example,target=80",
-            )
-        },
+        |it| with_route(with_shared_uploads(it)),
+        |it| with_route(set(it, "EndpointSpec", json!({}))),
     ];
-    let exclusive: [fn(Json) -> Json; 10] = [
+    let exclusive: [fn(Json) -> Json; 11] = [
         with_uploads,
+        with_shared_uploads,
         |it| with_label(with_uploads(it), "peer.stateless", "true"),
         |it| with_label(it, "peer.stop-after-disconnect", "30s"),
         |it| set(it, "EndpointSpec", json!({})),
