@@ -27,6 +27,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_DIVISOR: u32 = 10;
 /// The engine's interval and timeout for a check that sets none.
 const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+const INSPECTION_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of checks that may time out before the first success. The engine cannot end them.
 const MAX_ABANDONED_CHECKS: u32 = 10;
 
@@ -161,7 +162,13 @@ impl DockerEngine {
 
     /// Returns the check of a container that still runs as `pid`, and has no result yet.
     async fn awaited_check(&self, id: &str, pid: i64) -> Option<Check> {
-        let inspect = self.inspect(id).await.ok()??;
+        // An engine that is busy or restarts may still run the container.
+        let inspect = loop {
+            match self.inspect(id).await {
+                Ok(inspect) => break inspect?,
+                Err(_) => sleep(INSPECTION_RETRY_DELAY).await,
+            }
+        };
         let state = inspect.state.as_ref()?;
 
         let is_starting = state.health.as_ref()?.status == Some(HealthStatusEnum::STARTING)
@@ -223,6 +230,19 @@ mod tests {
             "bash|-ec|a"
         );
         assert_eq!(command(&["NONE"], &[]), None);
+    }
+
+    #[tokio::test]
+    async fn failed_inspection_does_not_end_the_checks() {
+        let container = json!({
+            "State": {"Status": "running", "Running": true, "Pid": 7, "Health": {"Status": "starting"}},
+            "Config": {"Healthcheck": {"Test": ["CMD", "a"]}},
+        });
+        let mut responses = [(500, "{}".to_owned()), (200, container.to_string())].into_iter();
+        let dir = tempfile::tempdir().unwrap();
+        let engine = super::super::fake::start(dir.path(), move |_| responses.next().unwrap());
+
+        assert_eq!(engine.awaited_check("c", 7).await.unwrap().command, ["a"]);
     }
 
     #[test]

@@ -29,6 +29,8 @@ mod drift;
 mod early_checks;
 mod errors;
 mod events;
+#[cfg(test)]
+mod fake;
 mod fencing;
 mod files;
 mod id_mapping;

@@ -310,7 +310,6 @@ fn pull_options(image: ImageRef<'_>) -> CreateImageOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[test]
     fn tag_defaults_to_latest_and_digest_takes_precedence() {
@@ -339,30 +338,18 @@ mod tests {
         present: bool,
         pull_response: &'static str,
     ) -> (DockerEngine, RequestHeads) {
-        let socket = dir.join("s");
-        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let heads = RequestHeads::default();
         let recorded = heads.clone();
-        // The task ends with the test's runtime.
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = listener.accept().await {
-                let mut head = vec![0; 4096];
-                let n = stream.read(&mut head).await.unwrap();
-                let head = String::from_utf8_lossy(&head[..n]).into_owned();
-                let (status, body) = match (head.starts_with("GET"), present) {
-                    (true, true) => (200, "{}"),
-                    (true, false) => (404, r#"{"message":"No such image"}"#),
-                    (false, _) => (200, pull_response),
-                };
-                recorded.lock().push(head);
-                let length = body.len();
-                let reply = format!(
-                    "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
-                );
-                stream.write_all(reply.as_bytes()).await.unwrap();
-            }
+        let engine = super::super::fake::start(dir, move |head| {
+            recorded.lock().push(head.to_owned());
+            let (status, body) = match (head.starts_with("GET"), present) {
+                (true, true) => (200, "{}"),
+                (true, false) => (404, r#"{"message":"No such image"}"#),
+                (false, _) => (200, pull_response),
+            };
+            (status, body.to_owned())
         });
-        (DockerEngine::new(&socket), heads)
+        (engine, heads)
     }
 
     async fn pull_from(
