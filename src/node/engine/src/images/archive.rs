@@ -10,9 +10,11 @@
 use super::oci::{Blob, Manifest};
 use super::tar_stream::{ArchiveReader, ArchiveWriter, ManifestEntry, invalid, missing_file_error};
 use super::{ImageArchive, ImageError};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use ring::digest;
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::hash::{BuildHasher, RandomState};
 use tokio::sync::mpsc;
 
@@ -72,6 +74,33 @@ fn find_file(files: &CopiedFiles, path: &str) -> Result<CopiedFile, ImageError> 
 /// Returns the id of the first image in an archive, which is the digest of its config.
 pub async fn image_id(archive: ImageArchive<'_>) -> Result<String, ImageError> {
     Ok(read_manifest(archive).await?.config.digest)
+}
+
+/// Passes `archive` on unchanged, with an error if it lacks a file of its first image. A containerd
+/// store can export such an archive, and report success.
+pub fn verify(mut archive: ImageArchive<'_>) -> ImageArchive<'_> {
+    let (sender, mut copies) = mpsc::channel(1);
+    let copies = stream::poll_fn(move |context| copies.poll_recv(context));
+
+    let checking = async move {
+        let mut copying = archive
+            .by_ref()
+            .and_then(|part| {
+                let sender = sender.clone();
+                async move {
+                    // This fails only once the whole stream is dropped.
+                    let _ = sender.send(part.clone()).await;
+                    Ok(part)
+                }
+            })
+            .boxed();
+        read_manifest(copying.by_ref().boxed()).await?;
+
+        while copying.try_next().await?.is_some() {}
+        Ok::<_, ImageError>(())
+    };
+    let failure = stream::once(checking).filter_map(|result| ready(result.err().map(Err)));
+    stream::select(copies.map(Ok), failure).boxed()
 }
 
 /// Returns the blobs of the first image in a complete archive.
@@ -186,7 +215,6 @@ impl ArchiveFilter {
 mod tests {
     use super::*;
     use crate::images::tar_stream::{BLOCK, MANIFEST, MAX_ENTRIES};
-    use futures_util::{StreamExt, stream};
     use std::io::Read;
     use tar::{EntryType, Header};
 
@@ -312,6 +340,21 @@ mod tests {
             assert_rejected(&complete[..length], u64::MAX, "it is incomplete").await;
         }
         assert_rejected(&complete, 2_000, "much larger").await;
+    }
+
+    #[tokio::test]
+    async fn verified_archive_is_unchanged_and_has_all_layers() {
+        let pass = async |input: &[u8]| {
+            let parts = input.chunks(100).map(|it| Ok(Bytes::copy_from_slice(it)));
+            let parts = verify(stream::iter(Vec::from_iter(parts)).boxed());
+            Ok::<_, ImageError>(parts.try_collect::<Vec<_>>().await?.concat())
+        };
+        let mut input = archive(CONFIG);
+        assert_eq!(pass(&input).await.unwrap(), input);
+
+        let layer = input.windows(13).position(|it| it == b"\"b/layer.tar\"");
+        input[layer.unwrap() + 1] = b'c';
+        assert!(pass(&input).await.is_err());
     }
 
     #[tokio::test]

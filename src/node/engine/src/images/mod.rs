@@ -16,7 +16,7 @@ mod pack;
 mod selection;
 mod tar_stream;
 
-pub use archive::image_id;
+pub use archive::{image_id, verify};
 pub use content::{ContentFiles, ContentImage, PackError, has_files};
 pub use files::{LayerFile, pack_files};
 pub use gzip::decompress;

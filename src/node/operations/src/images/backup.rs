@@ -8,7 +8,7 @@ use super::protocol::max_archive_bytes;
 use crate::backups::open_repository;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use peer_engine::DockerEngine;
-use peer_engine::images::{ImageError, ReportProgress};
+use peer_engine::images::{ImageError, ReportProgress, verify};
 use peer_model::images::pushed::ImageVersion;
 use peer_restic::{Content, Restic, SnapshotLabels};
 
@@ -41,7 +41,7 @@ impl ImageService {
 
             // restic compresses the archive itself, and stores only the new parts of a plain one.
             let mut upload = restic.upload(labels).await?;
-            let mut archive = engine.save_image(&engine_id).map_err(ImageError::from)?;
+            let mut archive = verify(engine.save_image(&engine_id).map_err(ImageError::from)?);
             while let Some(part) = archive.try_next().await? {
                 upload.write(&part).await?;
             }
