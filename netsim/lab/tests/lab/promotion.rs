@@ -3,10 +3,11 @@
 use crate::support::{Cluster, output_text};
 use netsim_lab::{address, busybox_image};
 
-/// Node 1 only builds. `web` and `worker` share their build.
+/// Node 1 only builds. The services share their build, and a hook uses the image of `tool`.
 const PROJECT: &str = r#"
 printf 'FROM IMAGE\nARG MODE\nCOPY version /\nCOPY version /app/modules/\n' > Dockerfile
 echo '*.credential' > .dockerignore
+echo fast > settings
 touch compose.staging.yaml compose.production.yaml
 cat > compose.yaml <<'END'
 name: shop
@@ -18,7 +19,11 @@ x-service: &service
   deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 500ms}}
 services:
   web: {<<: *service, volumes: ['.:/app', /app/modules]}
-  worker: *service
+  worker:
+    <<: *service
+    volumes: ['./settings:/settings:ro']
+    pre_start: [{image: shop_tool, command: [test, -s, /version]}]
+  tool: {<<: *service, image: shop_tool}
 END
 
 peer cluster settings --api on

@@ -62,7 +62,8 @@ impl Promotion {
     }
 
     /// Returns the lines of the plan about the images of `services`, whose tags are not pinned yet.
-    /// Fails if a service of both stacks would change to an image that the release does not have.
+    /// Fails if a service of both stacks would change to an image that the release does not have, or
+    /// if only a tag identifies an image of the release.
     pub fn check(
         &self,
         services: &[ManifestService],
@@ -83,26 +84,33 @@ impl Promotion {
             let ManifestService { key, spec, .. } = service;
             let image = spec.image();
 
-            // No release records which image a step has got under its tag.
-            let steps = parse_without_files(spec.clone())
-                .ok()
-                .and_then(|it| it.pre_start);
-            for tag in steps
-                .into_iter()
-                .flat_map(|it| it.steps)
-                .filter_map(|it| it.image)
-            {
-                if ImageRef::parse(&tag).digest.is_none() && tag != image {
-                    notes.push(format!(
-                        "except {tag} in a hook of {key}: only a digest identifies it"
-                    ));
-                }
+            if let Some(tag) = unpinned_hook_image(spec) {
+                let message = format!(
+                    "cannot promote {source}: a hook of {key} has the image {tag}, and no release \
+                     records which image a hook has got under a tag"
+                );
+                let hint = format!("write it as {tag}@sha256:DIGEST, or use the service's image");
+                return Err(CliError::new(message).hint(hint));
+            }
+            if service.is_built {
+                continue;
             }
 
             let has_image = |other: &ServiceSpec| is_same_or_pinned(other.image(), image);
             let others = &self.manifest.services;
-            if service.is_built || others.iter().any(|other| has_image(&other.spec)) {
+            let users = Vec::from_iter(others.iter().filter(|other| has_image(&other.spec)));
+            if users.iter().any(|other| has_digest(other.spec.image())) {
                 continue;
+            }
+            if !users.is_empty() {
+                let message = format!(
+                    "cannot promote {source}: it has no digest for the image {image} of {key}"
+                );
+                let hint = format!(
+                    "deploy {stack} again while its registry responds, or write the image as \
+                     {image}@sha256:DIGEST"
+                );
+                return Err(CliError::new(message).hint(hint));
             }
 
             let is_deployed = deployed
@@ -187,6 +195,17 @@ impl Promotion {
 /// them may be gone. A failed deploy has returned to them.
 fn supersedes(release: &ReleaseSummary) -> bool {
     release.cause == ReleaseCause::Rollback || release.state == ReleaseState::Applied
+}
+
+/// Returns the first image of a hook that is neither the service's own nor has a digest.
+fn unpinned_hook_image(spec: &ServiceSpec) -> Option<String> {
+    let hook = parse_without_files(spec.clone()).ok()?.pre_start?;
+    let mut images = hook.steps.into_iter().filter_map(|step| step.image);
+    images.find(|image| !has_digest(image) && image != spec.image())
+}
+
+fn has_digest(image: &str) -> bool {
+    ImageRef::parse(image).digest.is_some()
 }
 
 fn digest_of(build: &ManifestBuild) -> Option<&str> {
@@ -282,7 +301,10 @@ mod tests {
             origin: ImageOrigin::default(),
             commit: String::new(),
             manifest: Manifest {
-                services: services("db: {image: 'db:1'}"),
+                services: services(&format!(
+                    "db: {{image: 'db:1@sha256:{}'}}, cache: {{image: 'cache:1'}}",
+                    "1".repeat(64)
+                )),
                 ..Manifest::default()
             },
         };
@@ -294,15 +316,13 @@ mod tests {
                 .len(),
             1
         );
-        assert!(check("db: {image: 'db:2'}").is_err());
+        assert!(check("more: {image: 'tool:1'}").unwrap()[1].starts_with("except tool:1"));
         for text in [
-            "more: {image: 'tool:1'}",
+            "db: {image: 'db:2'}",
+            "cache: {image: 'cache:1'}",
             "db: {image: 'db:1', pre_start: [{image: 'tool:1', command: a}]}",
         ] {
-            assert!(
-                check(text).unwrap()[1].starts_with("except tool:1"),
-                "{text}"
-            );
+            assert!(check(text).is_err(), "{text}");
         }
     }
 }
