@@ -137,8 +137,7 @@ impl<'a> Project<'a> {
     }
 }
 
-#[test]
-fn schema_change_fails_no_request_and_broken_migration_changes_no_task() {
+fn with_project(test: impl FnOnce(&Project)) {
     build_images(&["django", "postgres"]);
     let setup = Setup {
         has_worker: false,
@@ -148,27 +147,26 @@ fn schema_change_fails_no_request_and_broken_migration_changes_no_task() {
     with_site(setup, |site| {
         let dns = MockDns::start(site.lab);
         dns.point_at(2);
-        let project = Project::prepare(site);
+        test(&Project::prepare(site));
+    });
+}
 
-        deploy_first_release(&project);
-        deploy_schema_change(&project);
-        deploy_broken_migration(&project);
+#[test]
+fn schema_change_fails_no_request_and_broken_migration_changes_no_task() {
+    with_project(|project| {
+        let site = project.site;
+
+        deploy_first_release(project);
+        deploy_schema_change(project);
+        deploy_broken_migration(project);
         serve_without_database(site);
     });
 }
 
 #[test]
 fn one_replica_is_deployed_ten_times_without_a_failed_request() {
-    build_images(&["django", "postgres"]);
-    let setup = Setup {
-        has_worker: false,
-        ..Setup::default()
-    };
-
-    with_site(setup, |site| {
-        let dns = MockDns::start(site.lab);
-        dns.point_at(2);
-        let project = Project::prepare(site);
+    with_project(|project| {
+        let site = project.site;
         project.edit("../compose.yaml", "replicas: 3", "replicas: 1");
         assert!(project.deploy().status.success());
         site.wait_served(HOST);

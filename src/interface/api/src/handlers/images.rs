@@ -17,7 +17,7 @@ use peer_model::images::ImageRef;
 use peer_model::images::pushed::{PushedImage, normalize_name};
 use peer_operations::agent_handle::{as_current_client, current_limits};
 use peer_operations::discard_upload;
-use peer_operations::images::{ImageService, ImageUpload, PushSource};
+use peer_operations::images::{ImageService, ImageUpload, PushSource, UploadContent};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -227,11 +227,15 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
         let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
     }
 
+    let content = match query.text("size").and_then(|size| size.parse().ok()) {
+        None => UploadContent::Unknown,
+        Some(size) if query.text("partial") == Some("true") => UploadContent::FirstLayers(size),
+        Some(size) => UploadContent::Image(size),
+    };
     let upload = ImageUpload {
         body: upload,
         base,
-        size: query.text("size").and_then(|size| size.parse().ok()),
-        is_partial: query.text("partial") == Some("true"),
+        content,
     };
     start_push(api, name, PushSource::Upload(upload))
 }

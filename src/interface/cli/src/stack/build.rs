@@ -89,8 +89,15 @@ pub struct ProvidedImages {
 /// The image for one build.
 pub struct ProvidedImage {
     pub record: ManifestBuild,
-    /// `None` if it was promoted.
-    pub local: Option<LocalImage>,
+    pub source: ImageSource,
+}
+
+/// The place that has the image of a build.
+pub enum ImageSource {
+    /// The builder's engine.
+    Local(LocalImage),
+    /// The cluster, which has it under a name of the other stack.
+    Promoted,
 }
 
 /// Provides the images of one deploy.
@@ -161,16 +168,19 @@ impl ImageProvider<'_> {
         for job in jobs {
             for name in job.images.iter().filter(|name| is_deployed(name, stack)) {
                 let mut record = record::describe(name, job, jobs, stack, &self.args.build_arg);
-                let local = local_images.remove(name);
+                let source = match local_images.remove(name) {
+                    Some(local) => {
+                        record.volumes = local.volumes();
+                        record.bases = record::bases(name, &local, jobs, stack, self.client).await;
+                        ImageSource::Local(local)
+                    }
+                    None => ImageSource::Promoted,
+                };
 
                 if let Some(promotion) = self.promotion {
                     record = promotion.select(record)?;
                 }
-                if let Some(local) = &local {
-                    record.volumes = local.volumes();
-                    record.bases = record::bases(name, local, jobs, stack, self.client).await;
-                }
-                images.insert(name.clone(), ProvidedImage { record, local });
+                images.insert(name.clone(), ProvidedImage { record, source });
             }
         }
         Ok(images)
@@ -187,14 +197,14 @@ impl ImageProvider<'_> {
         // The results so far, by the local id and the platform. Several names can share a build.
         let mut pushed: BTreeMap<(&str, String), String> = BTreeMap::new();
 
-        for (built_name, ProvidedImage { record, local }) in images {
+        for (built_name, ProvidedImage { record, source }) in images {
             let name = if is_admin {
                 built_name.clone()
             } else {
                 stack.own_name(built_name)
             };
 
-            let Some(local) = local else {
+            let ImageSource::Local(local) = source else {
                 record.image = self.push_again(&name, &record.image, console).await?;
                 continue;
             };

@@ -30,7 +30,7 @@ mod spare;
 pub mod traffic;
 
 pub use backup::ImageBackupError;
-pub use push::{ImageUpload, PushSource};
+pub use push::{ImageUpload, PushSource, UploadContent};
 pub use resolver::ImageResolver;
 
 use crate::agent_handle::AgentHandle;

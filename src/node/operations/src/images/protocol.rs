@@ -56,9 +56,6 @@ pub(super) enum Request {
     /// Offers an image whose digest is its id. After [`Response::Accepted`], the client sends the
     /// archive. The last response is [`Response::Stored`]. The server then keeps the image until
     /// the client closes the stream. Only a full node may send this.
-    ///
-    /// The relay of an upload has no digest, because its id is not known yet. An agent before
-    /// version 7 denies that.
     Write {
         image: String,
         size: u64,
@@ -67,6 +64,13 @@ pub(super) enum Request {
     },
     /// Requests [`Response::Layers`].
     Layers(String),
+    /// Like [`Request::Write`], for an upload that still arrives. Its id is not known yet, so `image`
+    /// has no digest. An agent before version 7 closes the stream.
+    Relay {
+        image: String,
+        size: u64,
+        layers: Vec<String>,
+    },
 }
 
 /// A message of the server.
@@ -242,6 +246,14 @@ mod tests {
                 },
             ),
             ("Layers", Request::Layers(image())),
+            (
+                "Relay",
+                Request::Relay {
+                    image: "app:1".into(),
+                    size: 1_002,
+                    layers: vec!["sha256:03".into()],
+                },
+            ),
         ];
         let responses = [
             ("Found", Response::Found(details)),

@@ -7,7 +7,7 @@ mod copying;
 mod destination;
 mod upload;
 
-pub use upload::ImageUpload;
+pub use upload::{ImageUpload, UploadContent};
 
 use super::ImageService;
 use super::traffic::ByteCounter;
@@ -75,7 +75,13 @@ impl ImageService {
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
 
-        let is_partial = matches!(&source, PushSource::Upload(upload) if upload.is_partial);
+        let is_partial = matches!(
+            &source,
+            PushSource::Upload(ImageUpload {
+                content: UploadContent::FirstLayers(_),
+                ..
+            })
+        );
         let image = self.store_locally(engine, name, source, progress).await?;
         let reference = format!("{name}@{}", image.id);
         if is_partial {

@@ -123,6 +123,11 @@ impl ImageService {
                 image,
                 size,
                 layers,
+            }
+            | Request::Relay {
+                image,
+                size,
+                layers,
             } => accept_push(engine, &image, size, &layers, server).await,
         }
     }
@@ -132,11 +137,12 @@ impl ImageService {
         let (Request::Find(image)
         | Request::Layers(image)
         | Request::Read { image, .. }
-        | Request::Write { image, .. }) = request;
+        | Request::Write { image, .. }
+        | Request::Relay { image, .. }) = request;
 
         // The reference becomes part of the path of a request to the engine.
         let reference = ImageRef::parse(image);
-        let is_relay = matches!(request, Request::Write { .. }) && reference.digest.is_none();
+        let is_relay = matches!(request, Request::Relay { .. });
         if reference.validate().is_err() || (reference.local_tag().is_none() && !is_relay) {
             return false;
         }
@@ -146,7 +152,7 @@ impl ImageService {
         }
 
         // A worker may write no image, and may get only the images of its own tasks.
-        if matches!(request, Request::Write { .. }) {
+        if matches!(request, Request::Write { .. } | Request::Relay { .. }) {
             return false;
         }
         let image = image.clone();
@@ -211,7 +217,7 @@ async fn list_layers(engine: &DockerEngine, image: &str) -> Response {
     }
 }
 
-/// Handles [`Request::Write`].
+/// Handles [`Request::Write`] and [`Request::Relay`].
 async fn accept_push(
     engine: &DockerEngine,
     image: &str,

@@ -203,7 +203,7 @@ impl Query<'_> {
 
         // A service that is scaled to zero could not pull a pushed image later, because no registry
         // has it. A restored image is in a repository, which only a full node can read.
-        spec.mode == Mode::Replicated(0) || pushed.nodes.is_empty()
+        spec.mode == Mode::Replicated(0) || pushed.is_restored()
     }
 
     /// Returns the pairs of operating system and architecture on which an image is used. The list

@@ -8,7 +8,7 @@ use super::files::is_placeholder_of_size;
 use super::paths::{DeployedMounts, Sources, escape};
 use crate::error::CliError;
 use crate::local_engine::docker;
-use crate::stack::build::{ProvidedImage, ProvidedImages};
+use crate::stack::build::{ImageSource, ProvidedImage, ProvidedImages};
 use peer_api_types::{Mount, MountType};
 use peer_compose::Stack;
 use peer_engine::images::has_files;
@@ -75,7 +75,7 @@ async fn image_has_files(image: &mut ProvidedImage, path: &str) -> Result<bool, 
         return Ok(*has_files);
     }
 
-    let Some(local) = &image.local else {
+    let ImageSource::Local(local) = &image.source else {
         let message = format!(
             "cannot promote the image: the volume at {} may hide its files, and the other stack's \
              deploy has not examined that path",

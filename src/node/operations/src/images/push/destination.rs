@@ -51,7 +51,7 @@ pub(super) struct OpenCopy {
 }
 
 impl Destination {
-    /// Sends the [`Request::Write`] to one node.
+    /// Sends a [`Request::Write`] or a [`Request::Relay`] to one node.
     pub async fn offer(peer: Peer, request: &Request, net: &Net) -> Self {
         let response = peer.request(net, request).await;
         let known_layers = match &response {

@@ -31,11 +31,20 @@ pub struct ImageUpload {
     pub body: Upload,
     /// The image whose layers the archive omits.
     pub base: Option<BaseImage>,
-    /// The size of the image. An archive without one may have further images, and is not relayed.
-    pub size: Option<u64>,
-    /// True if the archive has only the first layers of the image. They get no record, and serve as
-    /// the base of the next upload.
-    pub is_partial: bool,
+    /// What the archive has.
+    pub content: UploadContent,
+}
+
+/// What an uploaded archive has. A size is that of the whole image, in bytes.
+#[derive(Clone, Copy)]
+pub enum UploadContent {
+    /// Any output of `docker save`. It may have further images, so it is not relayed.
+    Unknown,
+    /// One image of this size.
+    Image(u64),
+    /// The first layers of an image of this size. They get no record, and serve as the base of the
+    /// next upload.
+    FirstLayers(u64),
 }
 
 impl ImageUpload {
@@ -48,10 +57,12 @@ impl ImageUpload {
         progress: &watch::Sender<PushProgress>,
     ) -> Result<StoredImage, OperationError> {
         let base = self.base.as_ref();
-        let mut relays = Vec::new();
-        if let Some(size) = self.size {
-            relays = open_relays(name, size, base, service, engine).await?;
-        }
+        let (size, relays) = match self.content {
+            UploadContent::Unknown => (0, Vec::new()),
+            UploadContent::Image(size) | UploadContent::FirstLayers(size) => {
+                (size, open_relays(name, size, base, service, engine).await?)
+            }
+        };
         let hosts = relays.iter().map(|relay| relay.peer.host.clone());
         progress.send_modify(|progress| progress.nodes.extend(hosts));
 
@@ -68,7 +79,6 @@ impl ImageUpload {
                 progress.send_modify(|progress| progress.needs_all_layers = base.is_some());
             })
         };
-        let size = self.size.unwrap_or_default();
         let receiving = distribute(self.body, size, sender, relays, progress);
 
         let (id, image) = tokio::try_join!(loading, receiving)?;
@@ -93,7 +103,7 @@ async fn open_relays(
         layers.truncate(base.known_layers);
     }
 
-    let request = Request::Write {
+    let request = Request::Relay {
         image: name.to_owned(),
         size: size.min(MAX_UPLOAD_BYTES),
         layers,

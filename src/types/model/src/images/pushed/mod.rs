@@ -41,6 +41,13 @@ pub struct ImageVersion {
     pub nodes: BTreeSet<NodeId>,
 }
 
+impl ImageVersion {
+    /// Returns true if the record is from a backup, so that only a repository may have the image.
+    pub fn is_restored(&self) -> bool {
+        self.nodes.is_empty()
+    }
+}
+
 impl PushedImage {
     /// Returns the name, pinned to the latest push.
     pub fn current_reference(&self) -> String {
