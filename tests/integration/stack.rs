@@ -498,7 +498,7 @@ async fn unsafe_change_is_refused_before_any_write() {
         (network("internal: true"), "cannot apply internal: true"),
         (
             network("driver_opts: {encrypted: ''}"),
-            "cannot apply encrypted",
+            "does not encrypt traffic",
         ),
         (
             format!("services: {{{other}, {misspelled}}}"),

@@ -42,6 +42,29 @@ async fn change_that_the_cluster_cannot_apply_is_refused_by_the_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn search_for_volumes_affects_the_plan_but_no_refused_request() {
+    let mut cli = CliHarness::start(PEER, 3).await;
+    cli.run(0, "service create -d --name web demo/greeter:1")
+        .await;
+
+    // This node may have any volume, so each search ends with a binding.
+    cli.demo.stop(2).await;
+
+    let mount = "--mount-add source=files,target=/files";
+    cli.try_run(0, &format!("service update -d --replicas 2 {mount} web"))
+        .await
+        .expect_error("2 replicas would write to");
+    assert!(!cli.run(0, "volume ls").await.contains("files"));
+
+    write_project(&cli, &greeter("db", "volumes: ['data:/data']", ""));
+    for command in ["deploy --ttl 1h --dry-run", "deploy --ttl 1h"] {
+        let output = cli.try_run(0, command).await;
+        output.expect_error("that --ttl would delete");
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_stack_with_the_name_of_a_service_is_refused() {
     let cli = CliHarness::start(PEER, 1).await;
     let services = [greeter("db", "", ""), greeter("st", "", "")];

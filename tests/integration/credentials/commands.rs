@@ -20,7 +20,7 @@ const RULES: [(ClientRole, &str); 4] = [
         ClientRole::Deploy,
         "CreateService UpdateService RollbackService RemoveService PromoteCanary AbortCanary \
          TriggerJob CreateObject UpdateObject RotateObject RemoveObject UpdateVolumes \
-         UpdateStandby BeginMaintenance EndMaintenance \
+         UpdateStandby BeginMaintenance EndMaintenance UpdateServiceWithVolumes \
          PushImage RemoveImage Stack(Upload Stack(Submit Stack(Undo Stack(Cancel \
          Stack(SetVariables Stack(Remove Repository(BackUpVolume Repository(Cancel \
          Repository(StartLoad Deletion(DeleteVolume",

@@ -56,6 +56,7 @@ pub fn build(stack: &str, files: &StackFiles, variables: &StringMap) -> Manifest
                 labels: Some(labels),
                 ..NetworkCreateRequest::default()
             }),
+            ..ManifestNetwork::default()
         });
     }
 

@@ -14,12 +14,10 @@ use crate::field::Field;
 use crate::resources::Network;
 use crate::service::Service;
 use peer_api_types::IpamConfig;
+use peer_model::networks::request::RESERVATION_PREFIX;
 use peer_model::networks::{FIXED_ADDRESSES_LABEL, OVERLAY, is_host_address};
 use serde_json::json;
 use std::net::Ipv4Addr;
-
-/// The start of the name under which a network reserves the address of a service.
-pub const RESERVATION_PREFIX: &str = "service:";
 
 /// Applies each `ipv4_address` in `section`, which has the definitions of `services`.
 pub fn apply(

@@ -77,7 +77,6 @@ mod variables;
 mod volumes;
 mod yaml;
 
-pub use addresses::RESERVATION_PREFIX;
 pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
 pub use dialect::{Dialect, Rule};

@@ -15,6 +15,7 @@
 //! [`Task::addresses`]: crate::tasks::Task::addresses
 
 mod container;
+pub mod request;
 mod settings;
 mod spec;
 

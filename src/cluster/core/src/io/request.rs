@@ -385,6 +385,19 @@ pub enum Request {
     },
     /// Ends the maintenance of a host.
     EndMaintenance(HostName),
+    /// Like [`Self::UpdateService`], for a spec that is the first to use some existing volumes.
+    UpdateServiceWithVolumes {
+        /// The service to update.
+        id: ServiceId,
+        /// See [`Self::UpdateService`].
+        version: Option<Hlc>,
+        /// Docker's `ServiceSpec` as JSON.
+        spec_json: String,
+        /// New registry credentials. `None` keeps the current ones.
+        auth: Option<String>,
+        /// See [`Self::CreateService`].
+        existing_volumes: Vec<(String, NodeId)>,
+    },
 }
 
 impl From<StackRequest> for Request {

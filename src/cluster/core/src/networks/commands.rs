@@ -7,6 +7,7 @@
 //! A `define_` function returns a command's `Definition`: its name in the audit log, and the
 //! validation that the leader runs.
 
+use super::creation;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
@@ -19,9 +20,18 @@ use peer_model::spec::PublishMode;
 use peer_model::time::Now;
 use peer_network::allocator::{SubnetError, SubnetPlan};
 
+/// Validates a new network, and returns its warnings.
+pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
+    let ignored = creation::check(&network.spec_json, cluster)?;
+
+    let mut warnings = check_subnet(network, cluster)?;
+    warnings.extend(ignored);
+    Ok(warnings)
+}
+
 /// Checks that the leader can give a new network its subnet. Returns warnings if some nodes will
 /// not be connected to the network, or if the subnet hides a part of a node's route.
-pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
+fn check_subnet(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
     if is_node_local(&network.spec_json) {
         return Ok(Vec::new());
     }
@@ -137,6 +147,7 @@ fn create_ingress(
     cluster: &ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
+    let ignored = creation::check(&spec_json, cluster)?;
     if !cluster.store.is_ingress_removed() {
         return Err(RequestError::IngressExists);
     }
@@ -157,7 +168,7 @@ fn create_ingress(
         created: now.wall,
         updated: now.wall,
     };
-    Ok(write_ingress(Some(network)))
+    Ok(write_ingress(Some(network)).warn(ignored))
 }
 
 /// Defines the removal of the ingress network.

@@ -2,4 +2,5 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
+pub(crate) mod creation;
 pub(crate) mod queries;

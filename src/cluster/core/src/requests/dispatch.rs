@@ -113,7 +113,14 @@ pub fn route(request: &Request) -> Route<'_> {
             version,
             spec_json,
             auth,
-        } => services::define_update(*id, *version, spec_json, auth.as_deref()),
+        } => services::define_update(*id, *version, spec_json, auth.as_deref(), &[]),
+        Request::UpdateServiceWithVolumes {
+            id,
+            version,
+            spec_json,
+            auth,
+            existing_volumes,
+        } => services::define_update(*id, *version, spec_json, auth.as_deref(), existing_volumes),
         Request::RollbackService { id, version, to } => {
             crate::services::rollback::define_roll_back(*id, *version, *to)
         }

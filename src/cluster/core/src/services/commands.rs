@@ -48,8 +48,9 @@ use crate::permissions::Subject;
 use crate::planning::node_infos;
 use crate::ports::private::absent_nodes_warning;
 use crate::ports::restrictions::Exposure;
+use crate::stacks::trial::Trial;
 use crate::trust::sealing::RevisionSealer;
-use crate::volumes::commands::bind_existing;
+use crate::volumes::commands::existing_bindings;
 use crate::volumes::owners::Owners;
 use crate::volumes::spec_changes::check_data;
 use crate::volumes::standby;
@@ -77,12 +78,8 @@ pub fn define_create<'a>(
         let auth = auth.map(str::to_owned);
         let mut validator = ServiceValidator::new(context.cluster);
         let write = validator.create(spec_json.to_owned(), auth, context.now)?;
-        bind_existing(
-            write,
-            existing_volumes.to_vec(),
-            context.cluster,
-            context.now.wall,
-        )
+        let bindings = existing_bindings(existing_volumes, context.cluster, context.now.wall)?;
+        Ok(write.with(bindings, Vec::new()))
     })
     .open_to(ClientRole::Deploy, [Subject::Spec(spec_json)])
     .queueable(move |cluster| {
@@ -94,17 +91,29 @@ pub fn define_create<'a>(
     .confidential()
 }
 
-/// Defines the replacement of a service's spec.
+/// Defines the replacement of a service's spec, which also binds its `existing_volumes`.
 pub fn define_update<'a>(
     id: ServiceId,
     version: Option<Hlc>,
     spec_json: &'a str,
     auth: Option<&'a str>,
+    existing_volumes: &'a [(String, NodeId)],
 ) -> Definition<'a> {
     Definition::new("service.update", move |context| {
+        let now = context.now;
+
+        // The checks of the new mounts depend on where their data is.
+        let mut trial = Trial::new(context.cluster);
+        trial.apply(existing_bindings(
+            existing_volumes,
+            trial.cluster,
+            now.wall,
+        )?);
+
         let auth = auth.map(str::to_owned);
-        let mut validator = ServiceValidator::new(context.cluster);
-        validator.update(id, version, spec_json.to_owned(), auth, None, context.now)
+        let mut validator = ServiceValidator::new(trial.cluster);
+        let write = validator.update(id, version, spec_json.to_owned(), auth, None, now)?;
+        Ok(write.with(trial.into_changes(), Vec::new()))
     })
     .open_to(
         ClientRole::Deploy,

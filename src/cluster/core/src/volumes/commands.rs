@@ -88,24 +88,25 @@ fn update_volumes(
     Ok(write)
 }
 
-/// Adds to the `write` of a new service the bindings of the volumes that already exist on a node.
-pub fn bind_existing(
-    mut write: ValidatedWrite,
-    volumes: Vec<(String, NodeId)>,
+/// Returns the bindings of those `volumes` that have none yet. Each already exists on its node.
+pub fn existing_bindings(
+    volumes: &[(String, NodeId)],
     cluster: &ClusterState,
     now: WallTime,
-) -> Result<ValidatedWrite, RequestError> {
+) -> Result<Changes, RequestError> {
+    let mut changes = Changes::new();
     for (name, node) in volumes {
-        if cluster.store.volume(&name).is_none() {
-            // The data may be on a node that accepts no task. The task then waits for its move.
-            if node != UNSELECTED_NODE {
-                check_node_exists(node, cluster)?;
-            }
-            let binding = bind(name, node, cluster, now)?;
-            write.changes.extend(binding.changes);
+        if cluster.store.volume(name).is_some() {
+            continue;
         }
+
+        // The data may be on a node that accepts no task. The task then waits for its move.
+        if *node != UNSELECTED_NODE {
+            check_node_exists(*node, cluster)?;
+        }
+        changes.extend(bind(name.clone(), *node, cluster, now)?.changes);
     }
-    Ok(write)
+    Ok(changes)
 }
 
 /// Validates the change of one binding. `version` is `None` if the client expects no binding.

@@ -10,6 +10,7 @@ use peer_api_types::{
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
+use peer_model::networks::request::{ipam_driver, requested_subnets};
 use peer_model::networks::{Addresses, OVERLAY, is_node_local};
 use peer_model::secrets::NetworkRef;
 use std::collections::BTreeMap;
@@ -77,27 +78,6 @@ fn spec(view: &NetworkView) -> NetworkCreateRequest {
 /// Returns the name of a network's driver.
 pub fn driver(view: &NetworkView) -> String {
     spec(view).driver.unwrap_or_else(|| OVERLAY.to_owned())
-}
-
-/// Returns the name of the IPAM driver that a request selects.
-pub fn ipam_driver(spec: &NetworkCreateRequest) -> &str {
-    spec.ipam
-        .as_ref()
-        .and_then(|ipam| ipam.driver.as_deref())
-        .filter(|name| !name.is_empty())
-        .unwrap_or("default")
-}
-
-/// Returns the subnets that a request names. Some clients send an entry without a subnet.
-pub fn requested_subnets(spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
-    let configs = spec
-        .ipam
-        .iter()
-        .flat_map(|ipam| ipam.config.iter().flatten());
-    configs
-        .filter(|config| !config.subnet.as_deref().unwrap_or_default().is_empty())
-        .cloned()
-        .collect()
 }
 
 /// Returns the requested subnets, with the IPv4 subnet and gateway that the leader has allocated.

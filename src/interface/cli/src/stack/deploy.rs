@@ -5,7 +5,6 @@ use super::files::{FileArgs, check_environment, check_forgotten_environment, che
 use super::folder::{current_commit, identify, provide_local_parts};
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::manifest_of;
-use super::networks::check_networks;
 use super::new_faults::check_new_faults;
 use super::proposal::{HiddenValues, MAX_ATTEMPTS, Proposal, keeps_changing, report_refusal};
 use super::report::{DeployReport, Format, Phases};
@@ -149,7 +148,6 @@ impl ComposeArgs {
         }
 
         check_lost_variables(&stack, &deployed)?;
-        check_networks(&stack, client, console).await?;
 
         let mut manifest = manifest_of(&stack);
         manifest.project = identify(&stack.dir);

@@ -16,7 +16,6 @@ mod tests;
 
 use super::images::{ImagePinner, ResolveImage};
 use super::manifest::{manifest_of, objects_of};
-use super::networks::check_networks;
 use super::new_faults::check_new_faults;
 use super::proposal::{HiddenValues, Proposal, report_refusal};
 use super::validate::{check_lost_variables, check_project};
@@ -139,7 +138,6 @@ impl Derivation<'_> {
             stack.external_volumes = &stack.external_volumes - &base.external_volumes;
             check_external_volumes(stack, client).await?;
         }
-        check_networks(stack, client, console).await?;
 
         // `false` is the value of `--with-registry-auth`.
         let mut pinner = ImagePinner::new(ResolveImage::Auto, stack.dialect, false);

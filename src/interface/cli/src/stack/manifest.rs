@@ -66,6 +66,8 @@ fn network(network: &Network) -> ManifestNetwork {
         key: network.short_name.clone(),
         name: network.name.clone(),
         spec,
+        internal: network.internal,
+        attachable: network.attachable,
     }
 }
 

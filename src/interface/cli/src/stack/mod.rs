@@ -24,7 +24,6 @@ mod listing;
 mod logs;
 mod manifest;
 mod masking;
-mod networks;
 mod new_faults;
 mod platform;
 mod project_deploy;

@@ -5,11 +5,11 @@
 //! keeps its driver: see [`node_local_request`]. A *block* is the part of an overlay's subnet that
 //! the leader has allocated to this node's *standalone* containers, which are not tasks.
 
-use super::networks::MTU;
 use super::refused;
 use bollard::models::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 use peer_model::engine::{LABEL_CLUSTER, LABEL_NETWORK, OpError};
 use peer_model::ids::ClusterId;
+use peer_model::networks::request::MTU;
 use peer_model::networks::{Ipv4Net, NETWORK_MTU, OverlayAttachment, Subnet, bridge_name};
 use peer_model::secrets::ResolvedNetwork;
 use serde::Deserialize;

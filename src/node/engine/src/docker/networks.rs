@@ -42,9 +42,6 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The only overlay driver option that also applies to a bridge.
-pub const MTU: &str = "com.docker.network.driver.mtu";
-
 /// Returns the name of a network's bridge on an engine that is also in a Swarm.
 pub fn name_beside_swarm(network: &str) -> String {
     format!("{network}.peer")

@@ -12,7 +12,6 @@ use super::{Endpoint, transfer};
 use crate::volumes::Coordinator;
 use crate::{OperationError, Snapshot, SnapshotScope};
 use futures_util::{StreamExt, stream};
-use peer_core::io::{Request, RequestError, VolumeChange};
 use peer_core::view::NodeView;
 use peer_engine::volumes::CopyState;
 use peer_model::ids::NodeId;
@@ -97,27 +96,6 @@ impl<'a> Search<'a> {
         }
         Ok(bindings)
     }
-}
-
-/// Binds the results of a [`search`] for a service that exists. Its update follows.
-pub async fn bind(
-    coordinator: &Coordinator,
-    bindings: Vec<(String, NodeId)>,
-) -> Result<(), OperationError> {
-    for (name, node) in bindings {
-        let request = Request::UpdateVolumes {
-            // Without a version, the write succeeds only if the volume has no binding.
-            volumes: vec![(name, None)],
-            change: VolumeChange::Bind(node),
-        };
-
-        match coordinator.agent.request(request).await {
-            // The volume has been bound in the meantime.
-            Ok(_) | Err(RequestError::OutOfSequence) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
 }
 
 /// Returns true if `claim`, which binds nothing, is a read-only mount of a named volume. A

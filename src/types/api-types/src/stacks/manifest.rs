@@ -88,6 +88,12 @@ pub struct ManifestNetwork {
     pub name: String,
     /// The settings with which it is created if it is missing. `None` for an external network.
     pub spec: Option<NetworkCreateRequest>,
+    /// The key `internal`, which an external network can have too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub internal: Option<bool>,
+    /// The key `attachable`, which an external network can have too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attachable: Option<bool>,
 }
 
 /// The type of a [`ManifestObject`].

@@ -4,6 +4,7 @@
 //! has its own audit entry. The writer records the change in the release.
 
 mod harm;
+mod networks;
 mod objects;
 mod restarts;
 mod restore;

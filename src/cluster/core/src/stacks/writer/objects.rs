@@ -13,9 +13,10 @@
 //! `part` is a path in the Compose files, such as `networks.front`, for errors and warnings.
 
 use super::Writer;
+use super::networks::check_existing;
 use super::versions::{ObjectName, Version};
 use crate::cluster::ClusterState;
-use crate::io::RequestError;
+use crate::io::{RequestError, StackError};
 use crate::secrets::commands as secrets;
 use crate::stacks::Refusal;
 use crate::stacks::draft::content_digest;
@@ -80,11 +81,20 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Fails if the release's client may not use one of the manifest's networks.
-    pub fn check_networks(&self) -> Result<(), Refusal> {
+    /// Fails if the release's client may not use one of the manifest's networks, or if one exists with
+    /// settings that do not fit.
+    pub fn check_networks(&mut self) -> Result<(), Refusal> {
         for network in &self.draft.manifest.networks {
+            let part = format!("networks.{}", network.key);
             self.check_name(ObjectKind::Network, &network.name, network.spec.is_some())
-                .map_err(|error| Refusal::of_part(format!("networks.{}", network.key), error))?;
+                .map_err(|error| Refusal::of_part(part.clone(), error))?;
+
+            // A rollback must remain possible.
+            let existing = find(ObjectKind::Network, &network.name, self.cluster());
+            if let Some(existing) = existing.filter(|_| !self.release.cause.is_rollback()) {
+                let warning = check_existing(existing, network, self.cluster())?;
+                self.plan.warn(&part, Vec::from_iter(warning));
+            }
         }
         Ok(())
     }
@@ -126,6 +136,14 @@ impl Writer<'_> {
         spec.name = Some(name.clone());
 
         let part = format!("networks.{}", network.key);
+        if spec.config_only == Some(true) || spec.ingress == Some(true) {
+            let reason = "the network of a stack cannot be the ingress, or only hold settings";
+            return Err(Refusal::of_part(
+                part,
+                StackError::Refused(reason.to_owned()),
+            ));
+        }
+
         self.create(
             ObjectKind::Network,
             name,

@@ -12,7 +12,7 @@ use crate::stacks::history::History;
 use crate::stacks::plan::service_part;
 use crate::stacks::{Deployed, Refusal};
 use crate::trust::sealing::{auth_context, open_spec};
-use crate::volumes::commands::bind_existing;
+use crate::volumes::commands::existing_bindings;
 use peer_api_types::{ChangeAction, Difference, ManifestService, PlannedChange, ServiceSpec};
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
@@ -255,7 +255,8 @@ impl Writer<'_> {
     ) -> Result<Service, RequestError> {
         let volumes = entry.existing_volumes.iter();
         let volumes = volumes.filter_map(|(name, node)| Some((name.clone(), node.parse().ok()?)));
-        let write = bind_existing(write, volumes.collect(), self.cluster(), self.now.wall)?;
+        let bindings = existing_bindings(&Vec::from_iter(volumes), self.cluster(), self.now.wall)?;
+        let write = write.with(bindings, Vec::new());
 
         let name = entry.name();
         self.apply(write, service_change(verb, name), &service_part(entry))?;

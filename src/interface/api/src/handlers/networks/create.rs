@@ -1,10 +1,8 @@
 //! Handler for `POST /networks/create`, which creates either a cluster network or a network of the
 //! local engine.
 //!
-//! The *bridge* of a cluster network is the engine's network that implements it on this node. A
-//! *release* is one deployment of a stack.
+//! The *bridge* of a cluster network is the engine's network that implements it on this node.
 
-use super::validate::validate_cluster_network;
 use super::{bridges, forward, list_cluster_networks};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
@@ -12,13 +10,13 @@ use crate::{Api, consistency};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use peer_api_types::{ErrorBody, ErrorCode, NetworkCreateRequest, ResourceKind, Scope, Warning};
-use peer_core::io::Request as CoreRequest;
+use peer_api_types::{ErrorBody, ErrorCode, NetworkCreateRequest, ResourceKind};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
 use peer_model::networks::OVERLAY;
+use peer_model::networks::request::is_for_cluster;
 use peer_model::secrets::ObjectKind;
-use peer_model::spec::HOST_NETWORK;
 use peer_operations::agent_handle::current_limits;
 use serde_json::json;
 use std::time::Duration;
@@ -50,16 +48,6 @@ pub async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult
     create_in_engine(api, segments, name, request).await
 }
 
-/// Returns whether a request is for a cluster network.
-fn is_for_cluster(spec: &NetworkCreateRequest) -> bool {
-    // A network that only holds settings always belongs to one engine.
-    if spec.config_only == Some(true) {
-        return false;
-    }
-
-    spec.driver.as_deref() == Some(OVERLAY) || spec.scope == Some(Scope::Swarm)
-}
-
 /// Forwards the request to the local engine, unless a cluster network has the name.
 async fn create_in_engine(api: &Api, segments: &[&str], name: &str, request: Request) -> ApiResult {
     let existing = list_cluster_networks(api).await?;
@@ -78,46 +66,10 @@ async fn create_in_engine(api: &Api, segments: &[&str], name: &str, request: Req
     forward(api, segments, request).await
 }
 
-/// Checks and stores a new cluster network.
+/// Stores a new cluster network, and waits for its subnet.
 async fn create_in_cluster(api: &Api, spec: &NetworkCreateRequest) -> ApiResult {
-    // Wait for the committed changes, so that the checks below see the current networks.
     consistency::before_command(api).await?;
 
-    let name = spec.name.as_deref().unwrap_or_default();
-    let is_builtin = [HOST_NETWORK, "bridge"].contains(&name);
-    let existing = list_cluster_networks(api).await?;
-    if is_builtin || existing.iter().any(|view| view.object.name == name) {
-        let reason = format!("network with name {name} already exists");
-        return Err(name_conflict(name, reason));
-    }
-
-    let ignored = validate_cluster_network(api, spec, &existing).await?;
-    store_network(api, spec, ignored).await
-}
-
-/// Checks a network that a release would create. Returns warnings for its ignored settings.
-pub async fn check_for_stack(
-    api: &Api,
-    spec: &mut NetworkCreateRequest,
-    existing: &[NetworkView],
-) -> Result<Vec<Warning>, ApiError> {
-    drop_unknown_keys(spec).map_err(request::wrong_type)?;
-
-    if !is_for_cluster(spec) || spec.ingress == Some(true) {
-        let reason = "the network of a stack must have the scope swarm, and cannot be the ingress";
-        return Err(ApiError::invalid(reason));
-    }
-    validate_cluster_network(api, spec, existing).await
-}
-
-fn name_conflict(name: &str, reason: String) -> ApiError {
-    let body =
-        ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
-    ApiError::with_body(StatusCode::CONFLICT, body)
-}
-
-/// Writes a validated network. The response includes the warnings in `ignored`.
-async fn store_network(api: &Api, spec: &NetworkCreateRequest, ignored: Vec<Warning>) -> ApiResult {
     let spec_json = json!(spec).to_string();
     let request = if spec.ingress == Some(true) {
         CoreRequest::CreateIngress { spec_json }
@@ -128,16 +80,44 @@ async fn store_network(api: &Api, spec: &NetworkCreateRequest, ignored: Vec<Warn
             data: Vec::new(),
         }
     };
-    let mut receipt = api.agent.request(request).await?;
+    let receipt = match api.agent.request(request).await {
+        Ok(receipt) => receipt,
+        Err(error) => return Err(with_swarm_wording(api, error).await),
+    };
 
     // After a timeout the network exists anyway, and gets its subnet when there is a leader.
     let is_overlay = spec.driver.as_deref() == Some(OVERLAY);
     if is_overlay && let Ok(id) = receipt.id.parse() {
         let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
     }
-
-    receipt.warnings.extend(ignored);
     response::network_created(receipt)
+}
+
+/// Converts the refusal of a network, and adds the text on which Swarm's clients match.
+async fn with_swarm_wording(api: &Api, error: RequestError) -> ApiError {
+    if error.field() == Some("Driver") {
+        let swarm_text = "rpc error: code = InvalidArgument desc = driver name: if driver is \
+            specified name is required";
+        return ApiError::from(error).with_swarm_prefix(swarm_text);
+    }
+
+    if error == RequestError::IngressExists
+        && let Ok(networks) = list_cluster_networks(api).await
+        && let Some(ingress) = networks.iter().find(|view| view.is_ingress)
+    {
+        let id = ingress.object.public_id();
+        let swarm_text = format!(
+            "rpc error: code = AlreadyExists desc = ingress network ({id}) is already present"
+        );
+        return ApiError::from(error).with_swarm_prefix(&swarm_text);
+    }
+    error.into()
+}
+
+fn name_conflict(name: &str, reason: String) -> ApiError {
+    let body =
+        ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
+    ApiError::with_body(StatusCode::CONFLICT, body)
 }
 
 /// Waits until a network has its subnet, cannot get one, or no longer exists.
@@ -154,7 +134,7 @@ async fn wait_for_subnet(api: &Api, id: ObjectId) {
 }
 
 /// Removes unknown keys. Returns the key of a field whose value has the wrong type.
-fn drop_unknown_keys(spec: &mut NetworkCreateRequest) -> Result<(), &'static str> {
+pub fn drop_unknown_keys(spec: &mut NetworkCreateRequest) -> Result<(), &'static str> {
     spec.drop_unknown_keys()?;
     let Some(ipam) = &mut spec.ipam else {
         return Ok(());

@@ -20,9 +20,8 @@ mod prune;
 mod read;
 mod service_spec;
 pub mod standalone;
-mod validate;
 
-pub use create::{check_for_stack, create};
+pub use create::{create, drop_unknown_keys};
 pub use delete::delete;
 pub use prune::prune;
 pub use read::{inspect, list};
@@ -38,16 +37,6 @@ use peer_core::io::RequestError;
 use peer_core::view::NetworkView;
 use peer_operations::SnapshotScope;
 use std::collections::BTreeMap;
-
-/// Docker's predefined network names. A cluster network cannot use them.
-pub const PREDEFINED: &[&str] = &[
-    "bridge",
-    "default",
-    "docker_gwbridge",
-    "host",
-    "ingress",
-    "none",
-];
 
 /// Handles `POST /networks/ingress/connect` and `disconnect`.
 pub async fn refuse_ingress(request: Request) -> ApiResult {

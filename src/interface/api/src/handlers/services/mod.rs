@@ -168,13 +168,23 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     // A volume that the spec is the first to use may already exist on a node. Record that node
     // before a task is placed, so that the task runs where its data is.
     let existing_volumes = existing::search(&api.deps.volumes, &spec_json).await?;
-    existing::bind(&api.deps.volumes, existing_volumes).await?;
 
-    let request = CoreRequest::UpdateService {
-        id,
-        version,
-        spec_json,
-        auth,
+    // The leader of the previous release knows only the first request.
+    let request = if existing_volumes.is_empty() {
+        CoreRequest::UpdateService {
+            id,
+            version,
+            spec_json,
+            auth,
+        }
+    } else {
+        CoreRequest::UpdateServiceWithVolumes {
+            id,
+            version,
+            spec_json,
+            auth,
+            existing_volumes,
+        }
     };
     response::updated(write(api, request, warnings).await?)
 }

@@ -1,7 +1,7 @@
 //! Handlers that take a whole stack: its plan, and its submission as a release.
 //!
-//! The networks, secrets and configs pass the checks of their own handlers here. The core validates
-//! everything else.
+//! Both prepare the manifest in the same way, so the core gives both the same verdict. The networks,
+//! secrets and configs are first parsed as in their own handlers.
 
 use super::{image_volumes, release_created, secret_values};
 use crate::handlers::volumes::provenance;
@@ -30,11 +30,12 @@ const MAX_BODY_BYTES: usize = MAX_RELEASE_BYTES / 2 * 3;
 pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
     let (submission, mut manifest) = read(api, request).await?;
 
-    let mut response = check_objects(api, &mut manifest).await?;
+    let mut response = check_objects(&mut manifest);
     if !response.errors.is_empty() {
         return response::ok(&response);
     }
 
+    find_existing_volumes(api, &mut manifest).await?;
     image_volumes::add(api, &mut manifest).await?;
     let draft = Draft::new(manifest)?;
     let stack = stack.to_owned();
@@ -55,7 +56,7 @@ pub async fn plan(api: &Api, stack: &str, request: Request) -> ApiResult {
 pub async fn submit(api: &Api, stack: &str, request: Request) -> ApiResult {
     let (submission, mut manifest) = read(api, request).await?;
 
-    let checked = check_objects(api, &mut manifest).await?;
+    let checked = check_objects(&mut manifest);
     if let Some(PlanError { part, error, .. }) = checked.errors.first() {
         let reason = error.plain_message();
         return Err(ApiError::invalid(format!("{part}: {reason}")));
@@ -125,17 +126,14 @@ async fn read(api: &Api, request: Request) -> Result<(Submission, Manifest), Api
 }
 
 /// Returns a plan that has only the warnings and the errors of the networks, secrets and configs.
-async fn check_objects(api: &Api, manifest: &mut Manifest) -> Result<ReleasePlan, ApiError> {
+fn check_objects(manifest: &mut Manifest) -> ReleasePlan {
     let mut plan = ReleasePlan::default();
 
-    let existing = networks::list_cluster_networks(api).await?;
     for network in &mut manifest.networks {
-        let is_new = existing.iter().all(|view| view.object.name != network.name);
-        // Only a network that the stack would create is checked.
-        if let Some(spec) = network.spec.as_mut().filter(|_| is_new) {
-            spec.name = Some(network.name.clone());
-            let result = networks::check_for_stack(api, spec, &existing).await;
-            add_result(&mut plan, format!("networks.{}", network.key), result);
+        if let Some(spec) = &mut network.spec {
+            let result = networks::drop_unknown_keys(spec).map(|()| Vec::new());
+            let part = format!("networks.{}", network.key);
+            add_result(&mut plan, part, result.map_err(request::wrong_type));
         }
     }
 
@@ -152,7 +150,7 @@ async fn check_objects(api: &Api, manifest: &mut Manifest) -> Result<ReleasePlan
             );
         }
     }
-    Ok(plan)
+    plan
 }
 
 fn add_result(plan: &mut ReleasePlan, part: String, result: Result<Vec<Warning>, ApiError>) {

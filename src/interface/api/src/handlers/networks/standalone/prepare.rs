@@ -7,7 +7,7 @@
 
 use super::networks;
 use crate::Api;
-use crate::handlers::networks::{PREDEFINED, ingress_error};
+use crate::handlers::networks::ingress_error;
 use crate::response::ApiError;
 use axum::http::StatusCode;
 use peer_api_types::NetworkCreateRequest;
@@ -16,6 +16,7 @@ use peer_core::view::ObjectView;
 use peer_engine::docker::NetworkRequest;
 use peer_engine::docker::networks::NetworkGuard;
 use peer_model::ids::ObjectId;
+use peer_model::networks::request::PREDEFINED_NETWORKS;
 use peer_model::networks::{INGRESS_NETWORK, Ipv4Net, OverlayAttachment, is_node_local};
 use peer_model::secrets::{Object, ResolvedNetwork};
 use peer_network::table::{Address, Target};
@@ -65,7 +66,7 @@ pub(super) async fn prepare_networks(
     };
     let are_all_predefined = endpoints
         .keys()
-        .all(|name| PREDEFINED.contains(&name.as_str()));
+        .all(|name| PREDEFINED_NETWORKS.contains(&name.as_str()));
     if are_all_predefined {
         return Ok(PreparedNetworks::default());
     }

@@ -4,69 +4,83 @@
 //! connects the nodes. With any other driver the network is *node-local*: each node has a separate
 //! one. The *ingress* network is the overlay that carries published ports.
 
-use super::PREDEFINED;
-use crate::Api;
-use crate::render::networks::{ipam_driver, requested_subnets};
-use crate::response::ApiError;
-use axum::http::StatusCode;
-use peer_api_types::{IpamConfig, NetworkCreateRequest, Warning, WarningCode};
-use peer_core::io::RequestError;
-use peer_core::view::NetworkView;
-use peer_engine::docker::networks::MTU;
-use peer_model::networks::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec, OVERLAY};
-use peer_operations::SnapshotScope;
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use peer_api_types::{IpamConfig, NetworkCreateRequest, Scope};
+use peer_model::ids::ObjectId;
+use peer_model::networks::request::{MTU, PREDEFINED_NETWORKS, ipam_driver, requested_subnets};
+use peer_model::networks::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec, is_node_local};
+use peer_model::secrets::ObjectKind;
+use peer_model::spec::HOST_NETWORK;
+use peer_network::allocator::SubnetError;
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// The smallest MTU that IPv4 allows.
 const MIN_MTU: u16 = 68;
-const ENCRYPTION_IS_OFF: &str = "this cluster does not encrypt traffic between nodes: run `peer \
-    network settings --encryption on`, or remove the option";
 
 /// Checks a new cluster network. Returns warnings for its ignored settings.
-pub(super) async fn validate_cluster_network(
-    api: &Api,
-    spec: &NetworkCreateRequest,
-    existing: &[NetworkView],
-) -> Result<Vec<Warning>, ApiError> {
-    let driver = spec.driver.as_deref().unwrap_or_default();
-    if driver.is_empty() {
-        let swarm_text = "rpc error: code = InvalidArgument desc = driver name: if driver is \
-            specified name is required";
-        let error = ApiError::invalid_field("Driver", "expected a name, such as overlay");
-        return Err(error.with_swarm_prefix(swarm_text));
+pub(super) fn check(spec_json: &str, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
+    let spec: NetworkCreateRequest = serde_json::from_str(spec_json)
+        .map_err(|error| RequestError::invalid_field("", error.to_string()))?;
+    check_name(&spec, cluster)?;
+
+    let has_driver = spec.driver.as_ref().is_some_and(|it| !it.is_empty());
+    if !has_driver && spec.scope == Some(Scope::Swarm) {
+        let reason = "expected a name, such as overlay";
+        return Err(RequestError::invalid_field("Driver", reason));
     }
 
-    check_config_from(spec)?;
-    let ignored = if driver == OVERLAY {
-        let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
-        validate_overlay(spec, snapshot.network_status.settings.encrypted)?
-    } else {
-        validate_node_local(spec)?
-    };
-
-    let is_ingress = spec.ingress == Some(true);
-    if is_ingress && let Some(view) = existing.iter().find(|view| view.is_ingress) {
-        let id = view.object.public_id();
-        let swarm_text = format!(
-            "rpc error: code = AlreadyExists desc = ingress network ({id}) is already present"
-        );
-        return Err(ApiError::from(RequestError::IngressExists).with_swarm_prefix(&swarm_text));
+    check_config_from(&spec)?;
+    if is_node_local(spec_json) {
+        return validate_node_local(&spec);
     }
 
+    check_encryption(&spec, cluster)?;
+    validate_overlay(&spec)
+}
+
+fn check_name(spec: &NetworkCreateRequest, cluster: &ClusterState) -> Result<(), RequestError> {
     let name = spec.name.as_deref().unwrap_or_default();
-    // The predefined names are reserved, but a removed ingress network may be created again.
-    let recreates_ingress = is_ingress && name == INGRESS_NETWORK;
-    if PREDEFINED.contains(&name) && !recreates_ingress {
-        let reason = format!("operation is not permitted on predefined {name} network");
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    let store = &cluster.store;
+
+    let id = ObjectId::from_name(cluster.id, ObjectKind::Network, name);
+    let ingress = store
+        .custom_ingress()
+        .map_or(INGRESS_NETWORK, |it| &it.name);
+    let exists = store.object(ObjectKind::Network, id).is_some()
+        || (name == ingress && !store.is_ingress_removed())
+        || [HOST_NETWORK, "bridge"].contains(&name);
+    if exists {
+        return Err(RequestError::already_exists(ResourceKind::Network, name));
     }
 
-    Ok(ignored)
+    // The predefined names are reserved, but a removed ingress network may be created again.
+    let recreates_ingress = spec.ingress == Some(true) && name == INGRESS_NETWORK;
+    if PREDEFINED_NETWORKS.contains(&name) && !recreates_ingress {
+        let reason = format!("operation is not permitted on predefined {name} network");
+        return Err(RequestError::forbidden(reason));
+    }
+    Ok(())
+}
+
+/// Fails if a network has the option `encrypted`, but the cluster does not encrypt its traffic.
+pub fn check_encryption(
+    spec: &NetworkCreateRequest,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
+    let option = spec.options.as_ref().and_then(|it| it.get("encrypted"));
+    if option.is_none_or(|value| value == "false") || cluster.store.network_settings().encrypted {
+        return Ok(());
+    }
+
+    let reason = "this cluster does not encrypt traffic between nodes: run `peer network settings \
+        --encryption on`, or remove the option";
+    Err(RequestError::invalid_field("Options.encrypted", reason))
 }
 
 /// Rejects settings that conflict with `ConfigFrom`, as the engine does.
-fn check_config_from(spec: &NetworkCreateRequest) -> Result<(), ApiError> {
+fn check_config_from(spec: &NetworkCreateRequest) -> Result<(), RequestError> {
     if !has_config_from(spec) {
         return Ok(());
     }
@@ -83,14 +97,14 @@ fn check_config_from(spec: &NetworkCreateRequest) -> Result<(), ApiError> {
         "{settings} are not supported if the network depends on a configuration network: set them \
          on that network"
     );
-    Err(ApiError::new(StatusCode::FORBIDDEN, reason))
+    Err(RequestError::forbidden(reason))
 }
 
 /// Validates a network with a node-local driver. Returns a warning if it has ignored settings.
-fn validate_node_local(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, ApiError> {
+fn validate_node_local(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, RequestError> {
     if spec.ingress == Some(true) {
         let reason = "Ingress network can only be global scope network: use the overlay driver";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+        return Err(RequestError::forbidden(reason.to_owned()));
     }
 
     if !has_ipam_settings(spec) && !is_set(&spec.options) {
@@ -103,11 +117,8 @@ fn validate_node_local(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, ApiE
 }
 
 /// Rejects settings that would otherwise fail only when a task uses the overlay. Returns warnings
-/// for ignored options. The core validates the addresses.
-fn validate_overlay(
-    spec: &NetworkCreateRequest,
-    is_encrypted: bool,
-) -> Result<Vec<Warning>, ApiError> {
+/// for ignored options.
+fn validate_overlay(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, RequestError> {
     let mut messages = ignored_address_settings(spec);
 
     let is_ingress = spec.ingress == Some(true);
@@ -116,7 +127,7 @@ fn validate_overlay(
     }
 
     for (key, value) in spec.options.iter().flatten() {
-        messages.extend(check_overlay_option(key, value, is_ingress, is_encrypted)?);
+        messages.extend(check_overlay_option(key, value, is_ingress)?);
     }
 
     if spec.enable_ipv6 == Some(true) || requested_subnets(spec).iter().any(IpamConfig::is_ipv6) {
@@ -133,15 +144,15 @@ fn validate_overlay(
 }
 
 /// Checks the settings of an ingress network. Returns a message if some of them have no effect.
-fn check_ingress(spec: &NetworkCreateRequest) -> Result<Option<String>, ApiError> {
+fn check_ingress(spec: &NetworkCreateRequest) -> Result<Option<String>, RequestError> {
     if spec.attachable == Some(true) {
-        return Err(ApiError::invalid_field(
+        return Err(RequestError::invalid_field(
             "Attachable",
             "ingress network cannot be attachable",
         ));
     }
 
-    let addresses = NetworkSpec::parse(&json!(spec).to_string())?;
+    let addresses = NetworkSpec::parse(&json!(spec).to_string()).map_err(SubnetError::from)?;
     if addresses.gateway.is_none() && addresses.range.is_none() && addresses.reserved.is_empty() {
         return Ok(None);
     }
@@ -156,21 +167,14 @@ fn check_overlay_option(
     key: &str,
     value: &str,
     is_ingress: bool,
-    is_encrypted: bool,
-) -> Result<Option<String>, ApiError> {
+) -> Result<Option<String>, RequestError> {
     let message = match key {
         MTU if is_ingress => format!("option {key} has no effect on the ingress network"),
         MTU if is_effective_mtu(value)? => return Ok(None),
         MTU => format!(
             "option {key}={value} has no effect: the cluster network's MTU is at most {NETWORK_MTU}"
         ),
-        "encrypted" if is_encrypted => return Ok(None),
-        "encrypted" => {
-            return Err(ApiError::invalid_field(
-                "Options.encrypted",
-                ENCRYPTION_IS_OFF,
-            ));
-        }
+        "encrypted" => return Ok(None),
         _ => format!("option {key} has no effect"),
     };
 
@@ -179,10 +183,10 @@ fn check_overlay_option(
 
 /// Returns whether an overlay uses the value of its MTU option. Fails if that is too small for
 /// IPv4.
-fn is_effective_mtu(value: &str) -> Result<bool, ApiError> {
+fn is_effective_mtu(value: &str) -> Result<bool, RequestError> {
     match value.parse::<u16>() {
         Ok(MIN_MTU..=NETWORK_MTU) => Ok(true),
-        Ok(1..MIN_MTU) => Err(ApiError::invalid_field(
+        Ok(1..MIN_MTU) => Err(RequestError::invalid_field(
             "Options",
             format!("{MTU}={value}: expected at least {MIN_MTU}"),
         )),
