@@ -13,9 +13,10 @@ mod services;
 
 pub use restore::{InvalidBackup, restored_values};
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::images::commands::images_in_use;
 use crate::io::RequestError;
+use crate::query::Query;
 use nodes::capture_nodes;
 use peer_model::cluster_backup::{Backup, BackupIngress, BackupLeftover, BackupObject, BackupTls};
 use peer_model::deletion::Data;
@@ -168,5 +169,16 @@ fn backup_object(object: Object) -> BackupObject {
         data: object.data,
         created: object.created,
         updated: object.updated,
+    }
+}
+
+impl Query<'_> {
+    /// Returns everything that operators have defined, in plaintext.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node lacks a cluster key, the cluster's settings or a service's revision.
+    pub fn backup(&self) -> Result<Backup, RequestError> {
+        capture(self.cluster, self.now.wall)
     }
 }

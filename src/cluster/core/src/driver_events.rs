@@ -3,10 +3,10 @@
 //! The *driver* is the agent or the simulator, which does the core's I/O. Many events only update
 //! this node's *description*, the record with the facts that it reports about itself.
 
+use crate::cluster::standby_reports;
 use crate::controller::Notification;
 use crate::io::{Effect, Event, MeshEvent, NetworkEvent};
 use crate::requests::open;
-use crate::volumes::standby::reports;
 use crate::{Core, machine_shutdown, routing};
 use peer_model::ids::TaskId;
 use peer_model::problem::ConditionKind;
@@ -49,7 +49,7 @@ impl Core {
                     .set_standby_support(support, &mut self.cluster.store, now)
             }
             Event::Standbys(standbys) => {
-                reports::publish(standbys, &mut self.cluster, &mut self.outbox, now.mono)
+                standby_reports::publish(standbys, &mut self.cluster, &mut self.outbox, now.mono)
             }
             Event::Problems { kind, problems } => {
                 if kind == ConditionKind::VolumeMissing {

@@ -86,7 +86,9 @@
 //! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
 
 mod alerts;
+mod backup_policies;
 mod backups;
+mod binding_check;
 mod boot;
 mod canary;
 mod cluster;
@@ -116,10 +118,12 @@ mod networks;
 mod nodes;
 mod outbox;
 mod outputs;
+mod ownership;
 pub mod permissions;
 mod planning;
 mod ports;
 mod query;
+mod queue;
 mod replication;
 mod request_error;
 mod requests;
@@ -134,10 +138,13 @@ mod tests;
 mod ticket;
 mod timers;
 pub mod trace;
+mod trial;
 mod trust;
 pub mod view;
 mod volumes;
 pub mod work;
+mod worker_filter;
+mod write;
 
 pub use boot::BootError;
 pub use cluster_backup::{InvalidBackup, restored_values};
@@ -150,7 +157,9 @@ pub use trust::commands::admission::ValidToken;
 use cluster::ClusterState;
 use cluster_events::{ChangeTracker, ClusterEvent};
 use io::{Effect, Event};
+use peer_model::stacks::Submission;
 use peer_model::time::{MonoTime, Now};
+use peer_model::trust::grant::Grant;
 use rand::rngs::ChaCha8Rng;
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
@@ -220,6 +229,19 @@ impl Core {
             acme_jobs: self.leader.acme_jobs(),
             now: self.last_now,
         }
+    }
+
+    /// Validates a release against this node's records, as the leader would. It changes no record.
+    /// `grant` has the client's rights, unless it is an administrator.
+    pub fn plan_release(
+        &mut self,
+        stack: &str,
+        submission: &Submission,
+        draft: &stacks::draft::Draft,
+        grant: Option<Grant>,
+    ) -> stacks::plan::Plan {
+        let now = self.last_now;
+        stacks::plan::of_submission(stack, submission, draft, grant, &mut self.cluster, now)
     }
 
     /// Returns a read-only view of the internal state for invariant checkers.

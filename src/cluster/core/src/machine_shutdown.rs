@@ -7,7 +7,7 @@
 //!
 //! Each step has a timeout, so that a machine without a working cluster still shuts down.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use crate::planning::node_infos;
 use crate::volumes::standby::sets;

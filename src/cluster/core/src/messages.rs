@@ -11,16 +11,14 @@
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
-//! - A component sees a message from a worker only after `trust::worker_filter` has admitted it.
+//! - A component sees a message from a worker only after `crate::worker_filter` has admitted it.
 
 mod deltas;
-
-pub use deltas::DeltaPurpose;
 
 use crate::controller::Notification;
 use crate::https::key_holders;
 use crate::local::PermitGrant;
-use crate::trust::worker_filter;
+use crate::worker_filter;
 use crate::{Core, replication};
 use peer_membership::MembersPart;
 use peer_model::ids::NodeId;

@@ -4,7 +4,10 @@
 
 mod certificates;
 mod deletion;
+mod networks;
+mod nodes;
 mod services;
+mod settings;
 mod stacks;
 mod tasks;
 mod trust;

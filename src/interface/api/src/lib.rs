@@ -42,7 +42,6 @@ mod lookup;
 mod mode_switch;
 mod passthrough;
 pub mod read_only_socket;
-pub mod relay;
 pub mod render;
 mod request;
 pub mod request_id;

@@ -16,7 +16,6 @@ mod connection;
 
 pub(super) use connection::serve_client;
 
-use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
 use super::server_tls::{self, DASHBOARD_NAME, ServerNames};
 use super::{Api, consistency, http_server, request, wall_time};
@@ -35,6 +34,7 @@ use peer_io_util::{accept_loop, task};
 use peer_model::ids::NodeId;
 use peer_model::trust::access::{ClientIdentity, ClientRole, UnsealedApiCa};
 use peer_model::trust::grant::Grant;
+use peer_operations::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::fmt::Display;

@@ -6,7 +6,6 @@
 use super::AgentConfig;
 use anyhow::Context;
 use peer_api::Api;
-use peer_api::relay::Relay;
 use peer_api::server_tls::ServerNames;
 use peer_api::tls_listener::{self, TlsServer};
 use peer_core::io::FirstBoot;
@@ -18,6 +17,7 @@ use peer_model::record::{Key, Value};
 use peer_model::trust::access::ApiCa;
 use peer_model::trust::sealed::Sealed;
 use peer_operations::agent_handle::AgentHandle;
+use peer_operations::relay::Relay;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;

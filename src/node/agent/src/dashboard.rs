@@ -6,13 +6,13 @@
 use crate::{AgentConfig, DashboardChoice, api_tls};
 use anyhow::Context;
 use peer_api::Dashboard;
-use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
 use peer_identity::data_dir::DASHBOARD_KEY;
 use peer_identity::{DataDir, random};
 use peer_io_util::task;
 use peer_operations::agent_handle::AgentHandle;
+use peer_operations::relay::Relay;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;

@@ -45,6 +45,7 @@ pub mod logs;
 pub mod networks;
 pub mod node_stats;
 pub mod refusals;
+pub mod relay;
 mod snapshot;
 pub mod subscription;
 mod upload;

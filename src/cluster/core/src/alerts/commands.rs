@@ -5,8 +5,8 @@
 
 use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition};
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
+use crate::write::ValidatedWrite;
 use peer_model::alerts::{AlertRequest, Receiver, ReceiverSettings, Webhook};
 use peer_model::limits::MAX_RECEIVERS;
 use peer_model::record::{Key, Value};

@@ -3,12 +3,12 @@
 mod operations;
 mod repositories;
 
-use crate::backups::policies;
+use crate::backup_policies as policies;
 use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition};
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::permissions::Subject;
+use crate::write::ValidatedWrite;
 use operations::{edit_operation, enqueue, into_write, start_load, volume_job};
 use peer_model::backups::{Job, Repository, RepositoryRequest};
 use peer_model::record::Key;

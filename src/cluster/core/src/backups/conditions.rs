@@ -7,16 +7,13 @@
 //! A *target* is what is backed up: a volume or the cluster itself.
 
 mod coverage;
-mod labels;
 
-pub use labels::ineffective_backup_labels;
-
+use crate::backup_policies as policies;
+use crate::backup_policies::ScheduledBackup;
+use crate::backup_policies::labels::{competing_policies, misconfiguration};
 use crate::backups::planner::due_at;
-use crate::backups::policies;
-use crate::backups::policies::ScheduledBackup;
 use crate::query::Query;
 use crate::query::describe::age;
-use labels::{competing_policies, misconfiguration};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::backups::{BackupStatus, RepositoryWork, Target};
 use peer_model::spec::Consistency;

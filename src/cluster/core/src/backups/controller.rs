@@ -1,8 +1,8 @@
 //! Runs the [planner of backups](crate::backups::planner) on the leader, after a change and when
 //! work is due. One such run is a *plan*.
 
+use crate::backup_policies::scheduled_backups;
 use crate::backups::planner;
-use crate::backups::policies::scheduled_backups;
 use crate::cluster::ClusterState;
 use crate::controller::{Context, Controller, Notification};
 use peer_model::record::Key;

@@ -10,6 +10,7 @@
 
 mod results;
 
+use crate::backup_policies::status_change;
 use crate::cluster::{Changes, ClusterState};
 use peer_model::backups::{
     Assignment, BackupStatus, Job, Operation, OperationOutcome, RepositoryWork, Retention, Target,
@@ -191,10 +192,4 @@ impl<'a> WorkEditor<'a> {
 
         changes
     }
-}
-
-/// Returns the change that stores `status`.
-pub fn status_change(status: BackupStatus) -> (Key, Option<Value>) {
-    let key = Key::BackupStatus(status.target.clone());
-    (key, Some(Value::BackupStatus(Box::new(status))))
 }

@@ -1,6 +1,6 @@
 //! The decisions about backups into restic repositories. [`peer_model::backups`] has the records.
 //!
-//! - [`policies`] derives from the services which volumes are backed up together, and when.
+//! - [`crate::backup_policies`] derives from the services which volumes are backed up together, and when.
 //! - [`planner`] decides which operation starts next, and on which node.
 //! - [`editor`] adds, starts and ends operations.
 //!
@@ -12,5 +12,4 @@ pub(crate) mod conditions;
 pub(crate) mod controller;
 pub mod editor;
 pub mod planner;
-pub mod policies;
 pub(crate) mod queries;

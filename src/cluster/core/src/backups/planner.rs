@@ -18,8 +18,8 @@ mod schedules;
 pub use schedules::due_at;
 
 use super::editor::{CHECK_INTERVAL, WorkEditor};
-use super::policies::{ScheduledBackup, scheduled_backups};
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::backup_policies::{ScheduledBackup, scheduled_backups};
+use crate::cluster::{Changes, ClusterState};
 use peer_api_types::ConditionKind;
 use peer_model::backups::{Assignment, Job, OperationOutcome, Retention};
 use peer_model::ids::NodeId;

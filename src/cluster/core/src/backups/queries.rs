@@ -3,9 +3,8 @@
 //! A *target* is what is backed up: a volume or the cluster itself. A *dump* is the output of a
 //! service's dump command, which is stored instead of a volume's files.
 
-use crate::backups::policies;
-use crate::backups::policies::{DumpScope, Snapshots};
-use crate::cluster::StoreExt;
+use crate::backup_policies as policies;
+use crate::backup_policies::{DumpScope, Snapshots};
 use crate::io::{RepositoryError, RequestError, ResourceKind};
 use crate::query::{Query, list_names};
 use crate::trust::sealing::{open_encoded, open_script};

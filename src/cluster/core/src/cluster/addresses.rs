@@ -3,7 +3,7 @@
 //! A node's *block* is the part of a network's subnet that the leader has given to that node. The
 //! *ingress* network carries published ports between nodes.
 
-use super::{ClusterState, StoreExt};
+use super::ClusterState;
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::networks::{NetworkSpec, is_node_local, route_conflicts};
 use peer_model::record::Value;

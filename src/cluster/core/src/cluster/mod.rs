@@ -17,17 +17,16 @@ mod discarded;
 pub mod keys;
 mod members;
 mod quorum;
-mod records;
 pub mod references;
 mod seed;
 mod specs;
+pub mod standby_reports;
 
 pub use discarded::DiscardedChanges;
 pub use members::Members;
-pub use records::{Changes, StoreExt};
 pub use specs::SpecCache;
 
-use crate::volumes::standby::reports::StandbyReports;
+use crate::io::{RequestError, ResourceKind};
 use keys::ClusterKeys;
 use peer_command_log::Log;
 use peer_lease::Lease;
@@ -39,7 +38,11 @@ use peer_model::time::MonoTime;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_store::Store;
+use standby_reports::StandbyReports;
 use std::collections::BTreeSet;
+
+/// Records to write (`Some`) or delete (`None`).
+pub type Changes = Vec<(Key, Option<Value>)>;
 
 /// The state that this node shares with the other members.
 pub struct ClusterState {
@@ -172,5 +175,14 @@ impl ClusterState {
         let removes_me =
             matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
         removes_me && record.key == Key::NodeSpec(me) && !self.members.is_removed(from)
+    }
+}
+
+/// Checks that the node is a member of the cluster.
+pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+    if cluster.is_member(id) {
+        Ok(())
+    } else {
+        Err(RequestError::not_found(ResourceKind::Node, id))
     }
 }

@@ -8,8 +8,6 @@
 //! A spec's objects exist when its revision is committed, and every node applies the entries in
 //! order. If a node has a revision but not one of its objects, that object was therefore removed.
 
-use super::StoreExt;
-use crate::stacks::split_suffix;
 use peer_api_types::VERSION_OF_LABEL;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::networks::{Ipv4Net, OverlayAttachment, is_node_local};
@@ -346,4 +344,11 @@ fn engine_aliases(reference: &NetworkRef, service: &str) -> Vec<String> {
         .chain(aliases)
         .flat_map(|name| [name.to_owned(), format!("tasks.{name}")])
         .collect()
+}
+
+/// Splits a name such as `key.v3` into `key` and 3. A name without a suffix has the number 1.
+pub fn split_suffix(name: &str) -> (&str, u32) {
+    let split = name.rsplit_once(".v");
+    let numbered = split.and_then(|(base, number)| Some((base, number.parse().ok()?)));
+    numbered.unwrap_or((name, 1))
 }

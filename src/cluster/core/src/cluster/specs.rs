@@ -6,7 +6,6 @@
 //! A *revision* is one version of a service's spec. The environment is stored apart from the spec,
 //! in encrypted form (see [`crate::trust::sealing`]).
 
-use super::StoreExt;
 use crate::outbox::Outbox;
 use peer_model::ids::{ClusterId, ServiceId};
 use peer_model::record::RevisionId;

@@ -1,6 +1,6 @@
 //! The backup of the nodes, which become the *former nodes* of the restored cluster.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_model::cluster_backup::FormerNode;
 use peer_model::ids::NodeId;
 use peer_model::nodes::NodeDescription;

@@ -9,7 +9,7 @@
 //! A *slot* is one replica's position in a service. To *open* a record is to decrypt it.
 
 use super::open;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use peer_model::cluster_backup::{BackupRevision, BackupService};
 use peer_model::jobs::PreStartState;

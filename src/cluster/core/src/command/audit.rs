@@ -6,10 +6,10 @@
 //! Invariant: every text that a client can choose is shortened and stripped of control characters
 //! before it is stored.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::command::definition::{Context, Definition};
-use crate::command::write::ValidatedWrite;
-use crate::permissions::ownership::{stack_of_slot, stack_of_volume, stack_of_write};
+use crate::ownership::{stack_of_slot, stack_of_volume, stack_of_write};
+use crate::write::ValidatedWrite;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Term, Value, WriteId};

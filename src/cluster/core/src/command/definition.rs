@@ -9,10 +9,10 @@
 //! of a batch.
 
 use super::pins::PinTarget;
-use super::write::ValidatedWrite;
 use crate::cluster::{Changes, ClusterState};
 use crate::io::RequestError;
 use crate::permissions::{Rule, Subject};
+use crate::write::ValidatedWrite;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;
@@ -151,7 +151,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Lets the command wait in the [queue](crate::requests::queue) while there is no quorum.
+    /// Lets the command wait in the [queue](crate::queue) while there is no quorum.
     /// `subject` returns what the command changes, or fails if the request names no valid object.
     ///
     /// A change of nodes, tokens or keys must not be queueable. It decides which machines and

@@ -4,7 +4,6 @@ pub mod audit;
 pub mod definition;
 pub mod pins;
 pub mod versions;
-pub mod write;
 
 use crate::io::{Fingerprint, Request};
 use peer_model::audit::Actor;

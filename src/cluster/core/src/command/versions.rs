@@ -9,7 +9,7 @@
 //!
 //! Invariant: the minimum only rises. Each version has its own immutable record.
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::io::RequestError;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};

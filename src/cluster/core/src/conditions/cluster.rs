@@ -8,7 +8,6 @@ mod networks;
 
 pub use networks::{held_addresses, missing_subnets};
 
-use crate::cluster::StoreExt;
 use crate::nodes::queries::START_GRACE;
 use crate::query::Query;
 use crate::query::describe::list;

@@ -14,11 +14,9 @@
 //!   confirmation, as on a machine that was restored from a snapshot.
 //! - A forced recovery cancels all deletions, because it may have discarded their confirmations.
 
-pub(crate) mod commands;
 pub(crate) mod conditions;
 mod queries;
 
-use crate::cluster::StoreExt;
 use crate::io::DeletionError;
 use crate::query::describe::list;
 use peer_model::deletion::{Data, Deletion};
@@ -35,17 +33,17 @@ pub fn pending(store: &Store) -> impl Iterator<Item = &Deletion> {
     deletions.filter(|deletion| is_pending(deletion, store))
 }
 
-fn is_pending(deletion: &Deletion, store: &Store) -> bool {
+pub(crate) fn is_pending(deletion: &Deletion, store: &Store) -> bool {
     deletion.epoch == epoch(store) && remaining_nodes(deletion, store).next().is_some()
 }
 
 /// Iterates over the members that have not confirmed a deletion.
-fn remaining_nodes(deletion: &Deletion, store: &Store) -> impl Iterator<Item = NodeId> {
+pub(crate) fn remaining_nodes(deletion: &Deletion, store: &Store) -> impl Iterator<Item = NodeId> {
     let nodes = deletion.nodes.iter().copied();
     nodes.filter(|node| !store.node_spec(*node).removed)
 }
 
-fn epoch(store: &Store) -> Epoch {
+pub(crate) fn epoch(store: &Store) -> Epoch {
     match store.get(&Key::VoterSet) {
         Some(Value::VoterSet(voter_set)) => voter_set.id.epoch,
         _ => Epoch::FIRST,

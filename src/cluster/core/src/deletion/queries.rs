@@ -1,8 +1,7 @@
 //! Queries for pending deletions: the work of this node, and the progress that clients read.
 
-use super::{check_not_pending, commands, epoch, pending, remaining_nodes};
-use crate::cluster::{ClusterState, StoreExt};
-use crate::images::commands::images_of;
+use super::{check_not_pending, epoch, pending, remaining_nodes};
+use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use crate::query::Query;
 use peer_api_types::{ConditionKind, DeletingNode, PendingDeletion, Subject};
@@ -11,7 +10,6 @@ use peer_model::ids::NodeId;
 use peer_model::images::ImageRef;
 use peer_model::nodes::EngineState;
 use peer_model::tasks::Task;
-use std::collections::BTreeSet;
 
 impl Query<'_> {
     /// Returns the deletions that this node has not confirmed, oldest first.
@@ -48,16 +46,12 @@ impl Query<'_> {
         }
 
         // The task of a service that exists belongs to a later deploy of the same image.
-        let mut digests = images_of(spec)
+        let mut digests = spec
+            .images()
             .into_iter()
             .filter_map(|it| ImageRef::parse(it).digest);
         store.service(task.service).is_none()
             && digests.any(|digest| deletion.images.iter().any(|it| it.ends_with(digest)))
-    }
-
-    /// Checks that an operator may delete these volumes, as the leader would.
-    pub fn check_deletable(&self, volumes: &BTreeSet<String>) -> Result<(), RequestError> {
-        commands::check_volumes(volumes, self.cluster)
     }
 
     /// Fails if the volume is being deleted.

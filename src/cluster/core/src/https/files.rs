@@ -6,10 +6,10 @@
 //! Invariant: a worker gets a key only for a route whose requests it can read anyway.
 
 use super::key_holders::KeyAccess;
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
-use crate::local::KeyRequests;
 use crate::outbox::Outbox;
+use crate::trust::key_requests::KeyRequests;
 use crate::trust::sealing::{object_context, open_content};
 use peer_crypto::{data_key_id, open_with};
 use peer_model::ids::{NodeId, ObjectId, ServiceId};

@@ -10,7 +10,7 @@
 //! Invariant: the entry that ends a node's right to hold keys also starts a new key generation.
 
 use super::{Provider, TlsRecords};
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::io::{Warning, WarningCode};
 use peer_model::https::{CertificateId, KeyGenerations, has_tls_label};
 use peer_model::ids::NodeId;

@@ -3,14 +3,13 @@
 
 use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::permissions::Subject;
+use crate::write::ValidatedWrite;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{ImageVersion, PushedImage};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::services::Service;
-use peer_model::spec::ServiceSpec;
 use peer_model::time::WallTime;
 use peer_model::trust::access::ClientRole;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,15 +20,6 @@ use std::time::Duration;
 pub const SUBMISSION_GRACE: Duration = Duration::from_secs(10 * 60);
 /// The number of versions that are kept for that reason.
 const MAX_UNUSED_VERSIONS: usize = 4;
-
-/// Returns the images that a spec names: those of its tasks, and those of its pre-start steps.
-pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
-    let steps = spec.pre_start.iter().flat_map(|hook| &hook.steps);
-
-    let mut images = Vec::from_iter(spec.task.container.images());
-    images.extend(steps.filter_map(|step| step.image.as_deref()));
-    images
-}
 
 /// Returns the ids of the pushed versions that services run or are about to run, by their names.
 pub fn images_in_use(cluster: &ClusterState) -> BTreeMap<&str, BTreeSet<&str>> {
@@ -42,7 +32,7 @@ pub fn images_in_use(cluster: &ClusterState) -> BTreeMap<&str, BTreeSet<&str>> {
     revisions.extend(store.listed_services().map(|service| service.current));
 
     let specs = revisions.into_iter().filter_map(|it| cluster.specs.get(it));
-    let references = BTreeSet::from_iter(specs.flat_map(|spec| images_of(spec)));
+    let references = BTreeSet::from_iter(specs.flat_map(|spec| spec.images()));
 
     let mut in_use: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for reference in references.into_iter().map(ImageRef::parse) {
@@ -94,11 +84,7 @@ fn versions_to_keep(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Vec<ImageVersion> {
-    let of_revisions = cluster
-        .specs
-        .all()
-        .values()
-        .flat_map(|spec| images_of(spec));
+    let of_revisions = cluster.specs.all().values().flat_map(|spec| spec.images());
     let of_releases = cluster.store.all_releases().flat_map(|it| &it.images);
     let pinned: BTreeSet<&str> = of_revisions
         .chain(of_releases.map(String::as_str))
@@ -171,7 +157,7 @@ fn revision_uses_image(revision: RevisionId, image: &PushedImage, cluster: &Clus
         return false;
     };
 
-    images_of(spec)
+    spec.images()
         .into_iter()
         .any(|used| depends_on_name(ImageRef::parse(used), image))
 }

@@ -6,36 +6,19 @@
 use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
 use crate::command::pins::PinTarget;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind, RunError, RunSignal};
 use crate::permissions::Subject;
-use crate::services::commands::ServiceValidator;
+use crate::write::ValidatedWrite;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};
 use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
 use peer_model::probes;
 use peer_model::services::Service;
-use peer_model::spec::{OneOff, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL, ServiceSpec, SpecError};
+use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL, ServiceSpec, SpecError};
 use peer_model::time::WallTime;
 use peer_model::trust::access::ClientRole;
 use peer_model::trust::grant::Grant;
 use peer_store::Store;
-use std::time::Duration;
-
-/// Defines a one-off command. [`super::owned`] creates its job.
-pub fn define_run_command(
-    id: ServiceId,
-    command: &OneOff,
-    timeout: Duration,
-    is_detached: bool,
-) -> Definition<'_> {
-    Definition::new("service.run", move |context| {
-        let mut validator = ServiceValidator::new(context.cluster);
-        validator.run_command(id, command, timeout, is_detached, context.now)
-    })
-    .open_to(ClientRole::Debug, [Subject::Service(id)])
-    .pinned_to([PinTarget::Service(id)])
-}
 
 /// Defines an additional run of a scheduled job.
 pub fn define_trigger(id: ServiceId) -> Definition<'static> {

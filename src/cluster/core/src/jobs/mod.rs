@@ -2,6 +2,5 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
-pub(crate) mod owned;
 pub(crate) mod queries;
 pub(crate) mod summary;

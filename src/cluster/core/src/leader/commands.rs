@@ -16,9 +16,9 @@
 
 use crate::cluster::ClusterState;
 use crate::command::Command;
-use crate::command::write::ValidatedWrite;
 use crate::controller::{Context, Controller};
 use crate::io::{Fingerprint, Reply, RequestError};
+use crate::write::ValidatedWrite;
 use crate::{entries, requests};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;

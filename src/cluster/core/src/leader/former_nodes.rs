@@ -11,7 +11,7 @@
 //! - Volume bindings are not passed on. A hostname does not show that a machine has the data, so an
 //!   operator must bind each volume.
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use peer_model::cluster_backup::FormerNode;
 use peer_model::https::TLS_LABEL;
 use peer_model::ids::NodeId;

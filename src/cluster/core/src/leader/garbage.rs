@@ -14,7 +14,7 @@ mod audit;
 mod nodes;
 mod services;
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::controller::{Context, Controller};
 use crate::nodes::commands::removal_changes;
 use peer_model::ids::{NodeId, ServiceId};

@@ -10,7 +10,6 @@
 
 mod ports;
 
-use crate::cluster::StoreExt;
 use crate::io::Boot;
 use crate::outbox::Outbox;
 use peer_model::engine::EngineInfo;

@@ -7,9 +7,9 @@
 //!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 
-use super::KeyRequests;
 use crate::cluster::{ClusterState, SpecCache};
 use crate::outbox::Outbox;
+use crate::trust::key_requests::KeyRequests;
 use crate::trust::sealing;
 use crate::trust::sealing::{MAX_REQUESTED_TASKS, auth_context, object_context};
 use peer_crypto::{Keyring, SealError, data_key_id, open_with};

@@ -21,9 +21,9 @@ mod assignment;
 mod start_blockers;
 mod statuses;
 
-use super::binding_check::BindingCheck;
 use super::served_ports::ServedPortsIndex;
 use super::task_keys::TaskKeys;
+use crate::binding_check::BindingCheck;
 use crate::cluster::{ClusterState, SpecCache};
 use crate::outbox::Outbox;
 use crate::volumes::standby::conversion::FailedConversions;

@@ -8,10 +8,10 @@
 //! validation that the leader runs.
 
 use super::creation;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, Warning, WarningCode};
+use crate::write::ValidatedWrite;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{NetworkSettingsChange, NetworkSpec, NetworkSupport, is_node_local};
 use peer_model::record::{Key, Value};

@@ -4,7 +4,7 @@
 //! connects the nodes. With any other driver the network is *node-local*: each node has a separate
 //! one. The *ingress* network is the overlay that carries published ports.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use peer_api_types::{IpamConfig, NetworkCreateRequest, Scope};
 use peer_model::ids::ObjectId;

@@ -4,7 +4,6 @@
 //! that is not a task. It can join an *attachable* network, with an address from its node's *block*
 //! of that network's subnet.
 
-use crate::cluster::StoreExt;
 use crate::cluster::references::Resolver;
 use crate::query::Query;
 use crate::query::view::{NetworkStatusView, NetworkView, ServiceView, TaskView};

@@ -20,12 +20,13 @@ pub use cluster_settings::{
 pub use removal::{define_leave, define_remove, removal_changes};
 pub use voters::quorum_at_risk;
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::check_node_exists;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
-use crate::command::write::ValidatedWrite;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::io::{RequestError, ResourceKind};
+use crate::write::ValidatedWrite;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::{Availability, NodeSpec};
@@ -181,13 +182,4 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
 /// Returns true if the cluster has a full node other than `id`, even one that is down.
 fn has_other_full_node(id: NodeId, cluster: &ClusterState) -> bool {
     cluster.full_nodes().iter().any(|node| *node != id)
-}
-
-/// Checks that the node is a member of the cluster.
-pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
-    if cluster.is_member(id) {
-        Ok(())
-    } else {
-        Err(RequestError::not_found(ResourceKind::Node, id))
-    }
 }

@@ -5,7 +5,6 @@
 //! id.
 
 use crate::cluster::ClusterState;
-use crate::images::commands::images_of;
 use crate::query::Query;
 use peer_model::images::pushed::PushedImage;
 use peer_model::images::pushed::content::is_content_image;
@@ -66,7 +65,7 @@ impl Query<'_> {
                 continue;
             }
 
-            for image in images_of(spec) {
+            for image in spec.images() {
                 if is_kept(service, revision, image) {
                     images.insert(image.to_owned());
                 }

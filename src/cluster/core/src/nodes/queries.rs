@@ -8,7 +8,7 @@
 //!
 //! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::query::view::{HealthView, MemberHealth, NodeView};
 use crate::query::{Query, is_id_prefix};
 use peer_model::ids::NodeId;

@@ -5,10 +5,11 @@
 //! confirmed that this node has applied all committed entries. A barrier or a command has a
 //! *token*, which identifies the component or the request that has started it.
 
+use crate::binding_check::BARRIER_TOKEN;
 use crate::cluster::ClusterState;
 use crate::io::RequestId;
 use crate::outbox::Writes;
-use crate::requests::queue;
+use crate::queue;
 use crate::{Core, entries};
 use peer_model::time::Now;
 use peer_model::wire::codec;
@@ -73,7 +74,7 @@ impl Core {
                 token: queue::TOKEN,
             } => requests.queue.handle_barrier_passed(cluster, outbox, now),
             Output::BarrierPassed {
-                token: crate::local::BARRIER_TOKEN,
+                token: BARRIER_TOKEN,
             } => self.local.binding_check.handle_barrier_passed(),
             Output::BarrierPassed { token } => {
                 requests.handle_barrier_passed(RequestId(token), cluster, outbox, now.mono)

@@ -6,7 +6,7 @@
 //! Most components only note the change. A few records also need an immediate action, such as a
 //! node's removal or its new role. `act_on_record` has those.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::Notice;
 use crate::work::Change;
 use crate::{Core, disk};

@@ -4,12 +4,11 @@
 //! an administrator then deploys `shop_x` with the volume `db`, both would have the same data. The
 //! same applies to networks, secrets, configs and pushed images.
 
-use super::ownership::{stack_of_record, stack_of_volume};
 use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::command::write::ValidatedWrite;
-use crate::images::commands::images_of;
 use crate::io::RequestError;
+use crate::ownership::{stack_of_record, stack_of_volume};
+use crate::write::ValidatedWrite;
 use peer_model::images::pushed::normalize_name;
 use peer_model::record::{Key, Value};
 use peer_model::services::Revision;
@@ -86,7 +85,7 @@ fn names_with_prefix(
             names.push((volume, owner));
         }
     }
-    for image in images_of(spec).into_iter().map(normalize_name) {
+    for image in spec.images().into_iter().map(normalize_name) {
         if is_ambiguous(&image) {
             let owner = stack_of_record(&Key::PushedImage(image.clone()), cluster);
             names.push((image, owner));

@@ -5,7 +5,6 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `ownership` | The stack that a record belongs to |
 //! | `territory` | What a grant's stacks have, and what the client may see |
 //! | `specs`, `objects` | The checks of a service, and of a secret, config or network |
 //! | `routes` | The checks of a route, and of what its rules refer to |
@@ -27,7 +26,6 @@
 
 mod lookalikes;
 mod objects;
-pub(crate) mod ownership;
 mod routes;
 mod specs;
 mod territory;
@@ -36,9 +34,8 @@ mod writes;
 pub use territory::{Territory, check_stack};
 
 use crate::cluster::ClusterState;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
-use crate::query::Query;
+use crate::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::secrets::ObjectKind;
@@ -140,15 +137,12 @@ pub(crate) fn check_write(
     Ok(write)
 }
 
-impl Query<'_> {
-    /// Fails unless an operation on a repository is a backup of the client's volumes.
-    pub fn check_operation(&self, id: u64, territory: &Territory) -> Result<(), RequestError> {
-        check_operation(id, territory, &self.cluster.store)
-    }
-}
-
 /// Fails unless the operation is a backup of the client's volumes.
-fn check_operation(id: u64, territory: &Territory, store: &Store) -> Result<(), RequestError> {
+pub(crate) fn check_operation(
+    id: u64,
+    territory: &Territory,
+    store: &Store,
+) -> Result<(), RequestError> {
     let work = store
         .repositories()
         .filter_map(|it| store.repository_work(&it.name));

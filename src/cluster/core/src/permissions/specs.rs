@@ -7,7 +7,6 @@
 use super::territory::{Resource, Territory};
 use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::images::commands::images_of;
 use crate::io::RequestError;
 use peer_model::deletion::Data;
 use peer_model::ids::{PublicId, ServiceId};
@@ -93,7 +92,7 @@ impl Territory {
             self.check_mountable(volume, cluster)?;
         }
 
-        for image in images_of(spec) {
+        for image in spec.images() {
             self.check_image(image, cluster)?;
         }
         self.check_aliases(spec, cluster)?;

@@ -8,10 +8,8 @@
 
 use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::images::commands::images_of;
+use crate::cluster::references::split_suffix;
 use crate::io::{RequestError, ResourceKind};
-use crate::query::Query;
-use crate::stacks::split_suffix;
 use peer_api_types::{Condition, ConditionKind, ErrorCode, SubjectKind};
 use peer_model::backups::Target;
 use peer_model::deletion::Data;
@@ -97,13 +95,6 @@ pub struct Territory {
     pub(super) closed_stacks: BTreeSet<String>,
 }
 
-impl Query<'_> {
-    /// Returns the territory of a grant.
-    pub fn territory(&self, grant: Grant) -> Territory {
-        Territory::new(grant, self.cluster)
-    }
-}
-
 impl Territory {
     pub(crate) fn new(grant: Grant, cluster: &ClusterState) -> Self {
         let mut territory = Self {
@@ -142,7 +133,7 @@ impl Territory {
             let declared = spec.volumes_of_stack(stack, service.public_id(), &cluster.store);
             self.declared_volumes.extend(declared);
             self.image_references
-                .extend(images_of(spec).into_iter().map(str::to_owned));
+                .extend(spec.images().into_iter().map(str::to_owned));
         }
     }
 
@@ -561,7 +552,7 @@ fn resources_of(service: &Service, spec: &ServiceSpec, cluster: &ClusterState) -
             .into_iter()
             .map(Resource::Volume),
     );
-    resources.extend(images_of(spec).into_iter().map(Resource::image));
+    resources.extend(spec.images().into_iter().map(Resource::image));
     resources.extend(ports.map(|port| Resource::Port(port.protocol, port.published)));
     for route in &spec.routes {
         resources.push(Resource::Host(route.host.clone()));

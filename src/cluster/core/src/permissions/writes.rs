@@ -4,9 +4,9 @@
 
 use super::territory::{Resource, Territory};
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
-use crate::stacks::trial::Trial;
+use crate::trial::Trial;
+use crate::write::ValidatedWrite;
 use peer_api_types::Project;
 use peer_model::deletion::{Data, Leftover};
 use peer_model::ids::ServiceId;

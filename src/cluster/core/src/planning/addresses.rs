@@ -7,8 +7,8 @@
 //! Invariant: the allocator sees the tasks as they will be after the plan. A task therefore gets
 //! its addresses in the same write that assigns it to a node.
 
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
 use peer_model::networks::fixed_addresses;
 use peer_model::record::RevisionId;

@@ -10,8 +10,8 @@ mod provisional;
 
 pub use provisional::ProvisionalReplicas;
 
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
 use peer_model::canary::CanaryCommand;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::jobs::JobRuns;

@@ -6,7 +6,7 @@
 //! A *dynamic* port is an ingress port that the spec publishes as 0, and that gets a free number
 //! here.
 
-use crate::cluster::{Members, SpecCache, StoreExt};
+use crate::cluster::{Members, SpecCache};
 use crate::io::RequestError;
 use crate::ports::published::reserved_ports;
 use peer_model::ids::ServiceId;

@@ -3,7 +3,6 @@
 //! Such a node serves the port as before. Its kernel does so even while the agent is not running.
 
 use crate::cluster::ClusterState;
-use crate::cluster::StoreExt;
 use crate::query::Query;
 use crate::query::describe::{age, list};
 use crate::routing::Restrictions;

@@ -7,7 +7,7 @@
 //! A *revision* is one version of a service's spec.
 
 use crate::canary::commands::replaced_specs;
-use crate::cluster::{Members, SpecCache, StoreExt};
+use crate::cluster::{Members, SpecCache};
 use crate::io::{RequestError, Warning, WarningCode};
 use crate::ports::conditions::list_ports;
 use crate::query::list_names;

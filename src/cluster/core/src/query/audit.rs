@@ -1,4 +1,4 @@
-//! Queries for the audit log, for the command log and for backups.
+//! Queries for the audit log and for the command log.
 
 use super::Query;
 use super::view::LogStatus;
@@ -6,7 +6,6 @@ use crate::entries;
 use crate::io::{Fingerprint, Reply, RequestError};
 use peer_api_types::QueuedRequest;
 use peer_model::audit::AuditEntry;
-use peer_model::cluster_backup::Backup;
 use peer_model::ids::CommandId;
 use peer_model::time::WallTime;
 
@@ -53,14 +52,5 @@ impl Query<'_> {
             epoch: log.applied().term.epoch.number,
             discarded: self.cluster.discarded.recent(self.now.wall).to_vec(),
         }
-    }
-
-    /// Returns everything that operators have defined, in plaintext.
-    ///
-    /// # Errors
-    ///
-    /// Fails if this node lacks a cluster key, the cluster's settings or a service's revision.
-    pub fn backup(&self) -> Result<Backup, RequestError> {
-        crate::cluster_backup::capture(self.cluster, self.now.wall)
     }
 }

@@ -11,25 +11,22 @@
 
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
-use peer_model::backups::BackupStatus;
-use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
+use peer_model::ids::{NodeId, ObjectId, PublicId};
 use peer_model::jobs::Run;
 use peer_model::networks::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
 use peer_model::nodes::{Liveness, NodeDescription, NodeSpec};
-use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
+use peer_model::record::{Hlc, RevisionId};
 use peer_model::secrets::Object;
 use peer_model::services::progress::RolloutVerdict;
-use peer_model::services::rebalance::RebalancePolicy;
 use peer_model::services::rollout::Rollout;
 use peer_model::services::{Revision, Service};
 use peer_model::spec::{AppProtocol, Mode, Route, RouteAddress, ServiceSpec};
 use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_model::volumes::VolumeBinding;
 pub use peer_orchestrator::RebalanceError;
 use peer_routing::Port;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -220,32 +217,6 @@ pub struct ObjectView {
     pub index: Hlc,
 }
 
-/// A bound volume and its users.
-#[derive(Debug, Clone)]
-pub struct VolumeView {
-    /// The binding's record.
-    pub binding: VolumeBinding,
-    /// The binding's `Version.Index`.
-    pub index: Hlc,
-    /// The hostname of the node that has the data.
-    pub hostname: String,
-    /// True if that node is a member that is not down, and its engine is reachable.
-    pub is_available: bool,
-    /// True if that node reports that it no longer has the data.
-    pub is_missing: bool,
-    /// The names of the services whose tasks claim the volume, or would claim it if scaled up.
-    pub services: BTreeSet<String>,
-    /// The assigned tasks that claim the volume and have not finished. A copy may begin once the
-    /// volume's own node has received the *hold*, which stops them, and lists no such task.
-    pub tasks: Vec<TaskId>,
-    /// The name of a job that runs on the volume, and whose restart policy allows no further start.
-    pub uninterruptible_job: Option<String>,
-    /// The state of the backups, if the volume has a schedule or has had a backup.
-    pub backup: Option<BackupStatus>,
-    /// The standby, if the binding has a [`VolumeBinding::replication`].
-    pub standby: Option<crate::volumes::standby::queries::StandbyView>,
-}
-
 /// A cluster network with its addresses.
 #[derive(Debug, Clone)]
 pub struct NetworkView {
@@ -297,53 +268,6 @@ pub struct HealthView {
 pub use peer_membership::MemberHealth;
 
 pub use crate::cluster_events::StartTime;
-
-/// Cluster-wide settings and state, as this node sees them.
-#[derive(Debug, Clone)]
-pub struct ClusterView {
-    /// The cluster's id.
-    pub id: ClusterId,
-    /// The local node's id.
-    pub node: NodeId,
-    /// When the cluster was created. Zero until the cluster's settings have arrived.
-    pub created: WallTime,
-    /// The generation of the current cluster key, or 0 until its record has arrived.
-    pub key_generation: u64,
-    /// The certificate of the API's CA, as PEM. Empty until it has arrived.
-    pub trust_root: String,
-    /// Docker's `Version.Index` of the cluster's settings.
-    pub index: Hlc,
-    /// The settings of Docker's `/swarm`. `None` until an operator changes them.
-    pub swarm_settings: Option<SwarmSettings>,
-    /// The autolock setting.
-    pub autolock: crate::Autolock,
-    /// The local node's role.
-    pub role: Role,
-    /// The current voters.
-    pub voters: Vec<NodeId>,
-    /// The epoch of the voter set. Only `peer cluster recover` increases it.
-    pub voter_set_epoch: u32,
-    /// The leader and its term, if known to this node.
-    pub leader: Option<(NodeId, Term)>,
-    /// Since when `leader` has held the lease.
-    pub leader_since: Option<StartTime>,
-    /// True if this node considers a majority of the voters alive.
-    pub has_quorum: bool,
-    /// How many finished tasks each slot keeps.
-    pub task_history: usize,
-    /// When the leader rebalances services by itself.
-    pub rebalance_policy: RebalancePolicy,
-    /// The number of records in the local store, excluding tombstones.
-    pub records: usize,
-    /// The number of tombstones in the local store.
-    pub tombstones: usize,
-    /// The number of records whose kind a later release has introduced.
-    pub unknown_records: usize,
-    /// The error message while disk writes are failing.
-    pub disk_error: Option<String>,
-    /// The number of received records that the store has rejected.
-    pub rejected_records: u64,
-}
 
 /// An HTTP route and its state.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -72,3 +72,29 @@ pub fn drop_forged_records(
         ));
     }
 }
+
+/// Why a node requests a delta.
+#[derive(Clone, Copy, PartialEq)]
+pub enum DeltaPurpose {
+    /// A regular round of anti-entropy.
+    AntiEntropy,
+    /// A new leader reads the records of a voter.
+    CatchUp,
+    /// A node fetches all records of the leader, to revert those that only it has.
+    Snapshot,
+}
+
+impl DeltaPurpose {
+    /// Returns the purpose that these fields of a [`Message::DeltaRequest`] encode.
+    ///
+    /// [`Message::DeltaRequest`]: peer_model::wire::message::Message::DeltaRequest
+    pub fn of(nonce: u64, is_reverse: bool) -> Self {
+        // Only anti-entropy uses the nonce 0. With any other nonce, `is_reverse` marks the request
+        // for a snapshot.
+        match (nonce, is_reverse) {
+            (0, _) => Self::AntiEntropy,
+            (_, false) => Self::CatchUp,
+            (_, true) => Self::Snapshot,
+        }
+    }
+}

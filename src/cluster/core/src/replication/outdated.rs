@@ -17,10 +17,10 @@
 //!
 //! Invariant: the records that this generation has written are never reverted.
 
+use super::DeltaPurpose;
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::io::{DiscardReason, Notice};
-use crate::messages::DeltaPurpose;
 use crate::outbox::Outbox;
 use peer_model::ids::NodeId;
 use peer_model::limits::TOMBSTONE_RETENTION;

@@ -8,7 +8,7 @@
 //!   no later leader knows.
 //! - It has written a record that the full nodes refuse: the status of such a task, or a write from
 //!   before its demotion. They accept a worker's records in order, and stop at the first refused
-//!   one (see [`crate::trust::worker_filter`]), so that record *blocks* all later ones.
+//!   one (see [`crate::worker_filter`]), so that record *blocks* all later ones.
 //!
 //! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
 //! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
@@ -37,7 +37,7 @@ mod revert;
 use crate::cluster::ClusterState;
 use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
-use crate::trust::worker_filter::{Permission, permission};
+use crate::worker_filter::{Permission, permission};
 use peer_model::backoff::Backoff;
 use peer_model::ids::NodeId;
 use peer_model::probes;

@@ -8,8 +8,8 @@
 use super::{check_origin, route, to_write};
 use crate::command::definition::{Action, Context, Definition};
 use crate::command::pins::PinTarget;
-use crate::command::write::ValidatedWrite;
 use crate::io::{Batch, Request, RequestError};
+use crate::write::ValidatedWrite;
 use peer_model::record::{Key, Value};
 
 /// Defines a batch. The audit entry, and the check that all nodes support the features in use,

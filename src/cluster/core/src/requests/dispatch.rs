@@ -6,7 +6,6 @@ use crate::backups::commands as backups;
 use crate::canary::commands as canary;
 use crate::command::audit::Accessed;
 use crate::command::definition::{Action, Definition, Sender};
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::{acme_reports, certificates, maintenance, routes};
 use crate::images::commands as images;
 use crate::io::{BarrierKind, Request, RequestError};
@@ -17,6 +16,7 @@ use crate::secrets::commands as secrets;
 use crate::services::commands as services;
 use crate::trust::commands::{access, admission};
 use crate::volumes::commands as volumes;
+use crate::write::ValidatedWrite;
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Value};
 use peer_model::trust::access::ClientRole;
@@ -124,7 +124,9 @@ pub fn route(request: &Request) -> Route<'_> {
         Request::RollbackService { id, version, to } => {
             crate::services::rollback::define_roll_back(*id, *version, *to)
         }
-        Request::RemoveService { id, created } => services::define_remove(*id, *created),
+        Request::RemoveService { id, created } => {
+            crate::stacks::removal::define_remove_service(*id, *created)
+        }
         Request::PromoteCanary {
             id,
             change,
@@ -141,7 +143,7 @@ pub fn route(request: &Request) -> Route<'_> {
             command,
             timeout,
             is_detached,
-        } => jobs::define_run_command(*id, command, *timeout, *is_detached),
+        } => crate::services::owned_jobs::define_run_command(*id, command, *timeout, *is_detached),
         Request::SignalRun { id, signal } => jobs::define_signal(*id, *signal),
         Request::CancelRun { id, number } => jobs::define_cancel(*id, *number),
 
@@ -230,7 +232,7 @@ pub fn route(request: &Request) -> Route<'_> {
         Request::SetRebalancePolicy(policy) => volumes::define_set_rebalance_policy(*policy),
         Request::PushImage { name, version } => images::define_push(name, version),
         Request::RemoveImage(name) => images::define_remove(name),
-        Request::Deletion(request) => crate::deletion::commands::define(request),
+        Request::Deletion(request) => crate::volumes::deletion::define(request),
 
         // Routes and their certificates.
         Request::UpdateEdgeSettings(change) => routes::define_update_settings(change),

@@ -16,7 +16,6 @@
 mod batch;
 mod dispatch;
 pub mod open;
-pub mod queue;
 mod start;
 
 pub use open::OpenRequests;
@@ -26,9 +25,9 @@ use crate::command::Command;
 use crate::command::audit::AuditDraft;
 use crate::command::definition::{Context, Definition, Sender};
 use crate::command::versions;
-use crate::command::write::ValidatedWrite;
 use crate::io::{Request, RequestError};
 use crate::permissions::{self, Territory};
+use crate::write::ValidatedWrite;
 use dispatch::route;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;

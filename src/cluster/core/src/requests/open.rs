@@ -24,8 +24,6 @@ mod stage_end;
 
 pub use recovery::Recovery;
 
-use super::queue;
-use super::queue::RequestQueue;
 use crate::cluster::ClusterState;
 use crate::command::Command;
 use crate::command::definition::ReplyKind;
@@ -35,6 +33,8 @@ use crate::io::{
     WarningCode, WriteReceipt,
 };
 use crate::outbox::Outbox;
+use crate::queue;
+use crate::queue::RequestQueue;
 use peer_command_log::Outcome;
 use peer_model::ids::CommandId;
 use peer_model::limits::{COMMIT_TIMEOUT, DISK_TIMEOUT, READ_BARRIER_TIMEOUT};

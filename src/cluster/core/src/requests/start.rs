@@ -7,9 +7,9 @@
 //! client's retries, and its `since` is set once an attempt may have been sent. A *fingerprint*
 //! shows whether a retry is really the same request.
 
+use super::check_origin;
 use super::dispatch::{LocalWrite, Route, route};
 use super::open::{self, Recovery, Submission};
-use super::{check_origin, queue};
 use crate::Core;
 use crate::cluster::ClusterState;
 use crate::command::Command;
@@ -17,6 +17,7 @@ use crate::command::audit::AuditDraft;
 use crate::command::definition::Definition;
 use crate::command::pins::Pin;
 use crate::io::{Request, RequestError, RequestId, RequestOptions, Ticket};
+use crate::queue;
 use peer_model::audit::Actor;
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Term, Value};

@@ -25,7 +25,7 @@
 mod confirmations;
 
 use super::Routes;
-use crate::cluster::{ClusterState, Members, StoreExt};
+use crate::cluster::{ClusterState, Members};
 use crate::outbox::Outbox;
 use confirmations::{AwaitingRecord, AwaitingRoutes};
 use peer_executor::Executor;

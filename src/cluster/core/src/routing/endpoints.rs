@@ -8,7 +8,7 @@
 //! worse of two values.
 
 use super::{Routes, canary_of, previous_targets};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_executor::Executor;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};

@@ -6,7 +6,7 @@
 //! removed from the tables before it stops. A *target* is the container's port behind a frontend.
 
 use super::{Routes, previous_targets};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_model::ids::TaskId;
 use peer_model::spec::{Protocol, PublishedPort};
 use peer_network::table::Target;

@@ -43,7 +43,6 @@ pub use previous_targets::{moves_between, previous_targets, target_moves};
 
 pub use endpoints::routing_rank;
 
-use crate::cluster::StoreExt;
 use endpoints::{has_traffic_problem, liveness_of, may_lose_containers, task_liveness};
 use host_mode::HostModePorts;
 use network::NetworkRoutes;

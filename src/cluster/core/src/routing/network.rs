@@ -36,7 +36,7 @@ mod task_entries;
 pub use hostnames::hostnames_on_networks;
 pub use service_names::ambiguous_name_problem;
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::multiset::Multiset;
 use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};

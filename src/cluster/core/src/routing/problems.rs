@@ -5,7 +5,7 @@
 //! port, and not through the tunnel.
 
 use super::Routes;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::nodes::Liveness;

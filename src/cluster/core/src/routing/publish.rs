@@ -11,7 +11,7 @@
 use super::network::NetworkUpdate;
 use super::previous_targets::last_converged_revision;
 use super::{Routes, canary_traffic};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use peer_executor::Executor;

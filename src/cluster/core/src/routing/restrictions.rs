@@ -5,7 +5,7 @@
 //! record with the facts that it reports about itself, once it forwards traffic by a route table
 //! that includes the change.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::services::RestrictionId;
 use peer_store::Store;

@@ -19,12 +19,12 @@
 use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition, QueueSubject};
 use crate::command::pins::PinTarget;
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::networks;
 use crate::permissions::Subject;
 use crate::services::commands::ServiceValidator;
 use crate::trust::sealing::object_context;
+use crate::write::ValidatedWrite;
 use peer_model::ids::ObjectId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;

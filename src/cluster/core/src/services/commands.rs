@@ -34,27 +34,27 @@ mod update;
 
 pub(super) use revisions::stable_revision;
 
-use crate::backups::conditions::ineffective_backup_labels;
+use crate::backup_policies::labels::ineffective_backup_labels;
 use crate::cluster::{Changes, ClusterState, Members, SpecCache};
 use crate::command::definition::{Definition, QueueSubject, ReplyKind};
 use crate::command::pins::PinTarget;
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::routes::certificate_warnings;
 use crate::https::commands::rules;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::jobs::commands::{check_unowned, schedule_changes};
-use crate::jobs::owned::HookAction;
 use crate::permissions::Subject;
 use crate::planning::node_infos;
 use crate::ports::private::absent_nodes_warning;
 use crate::ports::restrictions::Exposure;
-use crate::stacks::trial::Trial;
+use crate::services::owned_jobs::HookAction;
+use crate::trial::Trial;
 use crate::trust::sealing::RevisionSealer;
 use crate::volumes::commands::existing_bindings;
 use crate::volumes::owners::Owners;
 use crate::volumes::spec_changes::check_data;
 use crate::volumes::standby;
 use crate::volumes::writers::{Companions, check_writers};
+use crate::write::ValidatedWrite;
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -125,20 +125,8 @@ pub fn define_update<'a>(
     .confidential()
 }
 
-/// Defines the removal of a service. If `created` is given, the service must have that creation
-/// time, so that the request does not remove a later service of the same name.
-pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
-    Definition::new("service.remove", move |context| {
-        let write = ServiceValidator::new(context.cluster).remove(id, created)?;
-        let leftovers = crate::stacks::leftovers_of_service(id, context.cluster, context.now.wall);
-        Ok(write.with(leftovers, Vec::new()))
-    })
-    .open_to(ClientRole::Deploy, [Subject::Service(id)])
-    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
-}
-
 /// Returns the subject of a queued command for an existing service.
-pub(super) fn queue_subject(id: ServiceId, store: &Store) -> QueueSubject {
+pub(crate) fn queue_subject(id: ServiceId, store: &Store) -> QueueSubject {
     let service = store.service(id);
     let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
     QueueSubject::new(name, Key::Service(id))

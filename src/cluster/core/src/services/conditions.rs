@@ -17,7 +17,7 @@ mod replicas;
 mod rollouts;
 mod survey;
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::query::Query;
 use crate::query::describe::age;
 use crate::tasks::health::{Obstacle, PROGRESS_GRACE, replacement_pause};

@@ -4,8 +4,8 @@
 //! after it too. Only an update can lift such a restriction.
 
 use crate::cluster::SpecCache;
+use crate::cluster::references::split_suffix;
 use crate::https::commands::rules::overrides;
-use crate::stacks::split_suffix;
 use peer_model::services::Service;
 use peer_model::spec::{PortLabel, PortOptions, Route, RouteRules, ServiceSpec, admits_more};
 use peer_store::Store;

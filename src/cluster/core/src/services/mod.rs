@@ -4,6 +4,7 @@ pub(crate) mod commands;
 pub(crate) mod conditions;
 pub(crate) mod guards;
 pub(crate) mod migration;
+pub(crate) mod owned_jobs;
 pub(crate) mod progress;
 pub(crate) mod queries;
 pub(crate) mod rollback;

@@ -10,7 +10,7 @@
 
 mod history;
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::cluster_events;
 use crate::planning::{node_infos, reconcile_input};
 use crate::query::view::{RebalanceError, ServiceView};

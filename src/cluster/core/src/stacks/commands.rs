@@ -4,16 +4,14 @@ use super::data::last_left_volume;
 use super::draft::Draft;
 use super::history::{self, History};
 use super::storage::{self, stack_record};
-use super::trial::Trial;
 use super::{Deployed, checks, plan, project, removal, undo};
-use crate::cluster::StoreExt;
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::printable;
 use crate::command::definition::{Action, Context, Definition};
-use crate::command::write::ValidatedWrite;
-use crate::images::commands::images_of;
 use crate::io::{RequestError, StackError};
 use crate::permissions::Subject;
+use crate::trial::Trial;
+use crate::write::ValidatedWrite;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_STACK_FILES;
@@ -343,7 +341,7 @@ impl Accepted {
         // A return to this release needs the images of the services that it does not write.
         for service in &draft.manifest.untouched_services {
             if let Ok(spec) = parse_without_files(service.spec.clone()) {
-                let images = images_of(&spec).into_iter();
+                let images = spec.images().into_iter();
                 let kept = images.filter(|image| current.images.contains(*image));
                 self.release.images.extend(kept.map(str::to_owned));
             }

@@ -6,14 +6,15 @@
 //! to the stack `shop` or to `shop_x`.
 
 use super::history::History;
-use super::{Deployed, project, stack_of};
+use super::{Deployed, project};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::versions::require_features;
-use crate::deletion::commands::{Selection, check_not_copied, mounting_services};
 use crate::deletion::pending;
-use crate::images::commands::{SUBMISSION_GRACE, images_of};
+use crate::images::commands::SUBMISSION_GRACE;
 use crate::io::RequestError;
+use crate::ownership::stack_of;
 use crate::query::Query;
+use crate::volumes::deletion::{Selection, check_not_copied, mounting_services};
 use peer_api_types::{DeletionPlan, PlannedVolume};
 use peer_model::deletion::{Data, FormerMount, Leftover};
 use peer_model::ids::ServiceId;
@@ -318,7 +319,7 @@ fn images_of_others(stack: &str, cluster: &ClusterState) -> BTreeSet<String> {
     for service in store.services() {
         let owner = service.owner.and_then(|owner| store.service(owner));
         if stack_of(owner.unwrap_or(service), cluster) != Some(stack) {
-            references.extend(stored_specs(service, cluster).flat_map(images_of));
+            references.extend(stored_specs(service, cluster).flat_map(ServiceSpec::images));
         }
     }
     for release in store.all_releases().filter(|it| it.stack != stack) {

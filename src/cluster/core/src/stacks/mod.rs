@@ -13,7 +13,7 @@
 //! | `history` | Which release is running, and which one has the stack's current files |
 //! | [`plan`], `checks`, `order` | The validation of a release, and the order of its services |
 //! | `project`, `notes` | Which files may deploy a stack, and the plan's lines about data |
-//! | `trial`, `writer` | The changes of a release, both for its validation and for real |
+//! | `writer` | The changes of a release, both for its validation and for real |
 //! | `controller`, `runner` | The progress of the running releases |
 //! | `queries`, `conditions` | The state that clients read |
 //! | `backup` | The stacks in the cluster's backup |
@@ -39,16 +39,11 @@ mod order;
 pub mod plan;
 mod project;
 mod queries;
-mod removal;
+pub(crate) mod removal;
 mod runner;
 mod storage;
-pub(crate) mod trial;
 mod undo;
 mod writer;
-
-pub(crate) use writer::split_suffix;
-
-pub(crate) use data::leftovers_of_service;
 
 use crate::cluster::ClusterState;
 use crate::io::{RequestError, StackError};
@@ -115,11 +110,6 @@ impl From<Refusal> for RequestError {
         }
         StackError::Refused(text).into()
     }
-}
-
-/// Returns the name of the stack that a service belongs to.
-pub(crate) fn stack_of<'a>(service: &'a Service, cluster: &'a ClusterState) -> Option<&'a str> {
-    Deployed::of(service, cluster)?.stack()
 }
 
 /// A service and the spec that it should run.

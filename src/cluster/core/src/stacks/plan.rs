@@ -17,13 +17,11 @@
 use super::commands::{Accepted, Submitter};
 use super::draft::Draft;
 use super::order::{self, Transition};
-use super::trial::Trial;
 use super::writer::Writer;
 use super::{Deployed, Refusal, checks, notes};
-use crate::Core;
 use crate::cluster::ClusterState;
-use crate::images::commands::images_of;
 use crate::io::{RequestError, StackError, Warning};
+use crate::trial::Trial;
 use crate::volumes::hidden::Successors;
 use peer_api_types::{ChangeAction, ManifestService, PlanWarning, PlannedChange, ResourceKind};
 use peer_model::audit::Actor;
@@ -63,31 +61,27 @@ impl Plan {
     }
 }
 
-impl Core {
-    /// Validates a release against this node's records, as the leader would. It changes no record.
-    /// `grant` has the client's rights, unless it is an administrator.
-    pub fn plan_release(
-        &mut self,
-        stack: &str,
-        submission: &Submission,
-        draft: &Draft,
-        grant: Option<Grant>,
-    ) -> Plan {
-        let now = self.last_now;
-        let cluster = &mut self.cluster;
-        let submitter = Submitter {
-            client: Actor::agent(),
-            origin: cluster.me(),
-            grant,
-        };
+/// Validates a release against this node's records, as the leader would. It changes no record.
+pub(crate) fn of_submission(
+    stack: &str,
+    submission: &Submission,
+    draft: &Draft,
+    grant: Option<Grant>,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Plan {
+    let submitter = Submitter {
+        client: Actor::agent(),
+        origin: cluster.me(),
+        grant,
+    };
 
-        let mut plan = Plan::default();
-        match Accepted::new(stack, submission, draft, submitter, cluster, now) {
-            Ok(accepted) => _ = try_release(&accepted.release, draft, &mut plan, cluster, now),
-            Err(error) => plan.refusals.push(error.into()),
-        }
-        plan
+    let mut plan = Plan::default();
+    match Accepted::new(stack, submission, draft, submitter, cluster, now) {
+        Ok(accepted) => _ = try_release(&accepted.release, draft, &mut plan, cluster, now),
+        Err(error) => plan.refusals.push(error.into()),
     }
+    plan
 }
 
 /// Validates a waiting release, and returns its record at its start.
@@ -410,7 +404,7 @@ fn obsolete_services<'a>(
 fn pinned_images(specs: &[ServiceSpec]) -> BTreeSet<String> {
     specs
         .iter()
-        .flat_map(images_of)
+        .flat_map(ServiceSpec::images)
         .filter(|image| ImageRef::parse(image).digest.is_some())
         .map(str::to_owned)
         .collect()

@@ -7,7 +7,6 @@
 
 use super::history::History;
 use super::{Deployed, storage};
-use crate::cluster::StoreExt;
 use crate::io::{RequestError, StackError};
 use crate::query::Query;
 use peer_api_types::{

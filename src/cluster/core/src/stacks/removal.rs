@@ -2,23 +2,30 @@
 
 use super::Deployed;
 use super::commands::stack_write;
+use super::data::leftovers_of_service;
 use super::data::{self, StackData};
 use super::history::History;
 use super::storage::open_manifest;
-use super::trial::Trial;
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
+use crate::command::definition::Definition;
 use crate::deletion;
 use crate::io::{RequestError, StackError, Warning, WarningCode};
+use crate::permissions::Subject;
 use crate::secrets;
 use crate::services::commands::ServiceValidator;
+use crate::services::commands::queue_subject;
+use crate::trial::Trial;
+use crate::write::ValidatedWrite;
 use peer_api_types::VERSION_OF_LABEL;
 use peer_model::ids::ObjectId;
+use peer_model::ids::ServiceId;
 use peer_model::record::Key;
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::STACK_LABEL;
 use peer_model::stacks::{EXTERNAL_LABEL, Stack};
 use peer_model::time::Now;
+use peer_model::time::WallTime;
+use peer_model::trust::access::ClientRole;
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -96,7 +103,7 @@ pub fn check_exists(
 /// Starts the deletion of the stack's data, and gives up the data that must stay.
 fn delete_data(stack: &str, trial: &mut Trial<'_>, now: Now) -> Result<(), RequestError> {
     let selection = StackData::select(stack, trial.cluster, now.wall)?.deleted;
-    let changes = deletion::commands::start(selection, trial.cluster, now);
+    let changes = crate::volumes::deletion::start(selection, trial.cluster, now);
     trial.apply(changes);
 
     let leftovers = trial.cluster.store.leftovers();
@@ -178,4 +185,16 @@ pub fn forget(name: &str, with_data: bool, store: &Store) -> Changes {
         None => {}
     }
     changes
+}
+
+/// Defines the removal of a service. If `created` is given, the service must have that creation
+/// time, so that the request does not remove a later service of the same name.
+pub fn define_remove_service(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
+    Definition::new("service.remove", move |context| {
+        let write = ServiceValidator::new(context.cluster).remove(id, created)?;
+        let leftovers = leftovers_of_service(id, context.cluster, context.now.wall);
+        Ok(write.with(leftovers, Vec::new()))
+    })
+    .open_to(ClientRole::Deploy, [Subject::Service(id)])
+    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
 }

@@ -11,11 +11,11 @@ use super::commands::{Accepted, Submitter};
 use super::draft::Draft;
 use super::history::History;
 use super::storage;
-use super::trial::Trial;
 use crate::cluster::ClusterState;
 use crate::command::definition::Context;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, StackError};
+use crate::trial::Trial;
+use crate::write::ValidatedWrite;
 use peer_api_types::ManifestService;
 use peer_model::record::RevisionId;
 use peer_model::stacks::{

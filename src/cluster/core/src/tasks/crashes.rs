@@ -1,7 +1,6 @@
 //! The query for the crashes of this node's tasks, which its agent records.
 
 use crate::cluster::ClusterState;
-use crate::cluster::StoreExt;
 use crate::query::Query;
 use peer_model::ids::{PublicId, TaskId};
 use peer_model::tasks::{

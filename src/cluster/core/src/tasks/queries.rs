@@ -2,7 +2,7 @@
 //!
 //! A *change id* names the revision that created a task, as in [`cluster_events::change_id`].
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::cluster_events;
 use crate::query::Query;
 use crate::query::view::{RunPermit, TaskView};

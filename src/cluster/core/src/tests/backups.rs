@@ -3,8 +3,8 @@
 use super::cluster::{Cluster, SEC, id};
 use super::conditions::texts;
 use super::*;
+use crate::backup_policies::Snapshots;
 use crate::backups::planner;
-use crate::backups::policies::Snapshots;
 use crate::io::VolumeChange;
 use peer_api_types::ConditionKind;
 use peer_model::backups::{

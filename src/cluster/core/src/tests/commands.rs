@@ -531,7 +531,7 @@ fn concurrent_changes_of_different_network_settings_both_apply() {
     assert!(replies.iter().all(Result::is_ok), "{replies:?}");
 
     cluster.run_until(Cluster::has_converged);
-    let settings = crate::cluster::StoreExt::network_settings(cluster.store(0));
+    let settings = cluster.store(0).network_settings();
     assert!(!settings.encrypted);
     assert_eq!(settings.subnet_prefix_len, 22);
 }

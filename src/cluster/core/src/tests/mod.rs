@@ -41,7 +41,6 @@ mod writes;
 use self::cluster::Cluster;
 use self::engine::{Engine, Engines, created_container};
 use super::*;
-use crate::cluster::StoreExt;
 use crate::inspect::PersistedState;
 use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
 use crate::io::{MeshEvent, NetworkEvent, Notice, PersistId, RequestOptions, Ticket};

@@ -3,7 +3,7 @@
 
 pub(crate) mod autolock;
 pub mod commands;
+pub(crate) mod key_requests;
 pub(crate) mod queries;
 pub(crate) mod roster;
 pub mod sealing;
-pub(crate) mod worker_filter;

@@ -9,7 +9,7 @@
 //! that entry, the transport starts to accept endorsed nodes that are not in the roster. A removed
 //! node is still endorsed, so only its ban keeps it out.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use peer_model::ids::NodeId;

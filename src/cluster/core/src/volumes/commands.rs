@@ -16,14 +16,14 @@ mod rebalancing;
 
 pub use rebalancing::{define_rebalance, define_set_rebalance_policy};
 
-use crate::backups::editor::status_change;
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::backup_policies::status_change;
+use crate::cluster::check_node_exists;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::deletion::check_not_pending;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
-use crate::nodes::commands::check_node_exists;
 use crate::permissions::Subject;
+use crate::write::ValidatedWrite;
 use peer_model::backups::{BackupStatus, Target};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};

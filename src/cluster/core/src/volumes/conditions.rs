@@ -4,10 +4,10 @@
 //! tasks stopped while that data is copied. Its *coordinator* is the node that has requested it.
 
 use super::owners::undeclared_sharing;
-use crate::cluster::{ClusterState, StoreExt};
+use super::queries::views::VolumeView;
+use crate::cluster::ClusterState;
 use crate::query::Query;
 use crate::query::describe::age;
-use crate::query::view::VolumeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::ServiceId;
 use peer_model::nodes::Availability;

@@ -6,7 +6,7 @@
 //! binding of the old one, or by declaring that the data does not matter.
 
 use super::spec_changes::{MOUNTS_FIELD, earlier_specs};
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use peer_model::deletion::{Data, FormerMount, Leftover};
 use peer_model::services::Service;
 use peer_model::spec::{Mode, MountedData, STATELESS_LABEL, ServiceSpec, SpecError, Usage};

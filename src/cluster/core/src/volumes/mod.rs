@@ -2,6 +2,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
+pub(crate) mod deletion;
 pub(crate) mod earlier;
 pub(crate) mod hidden;
 pub(crate) mod owners;

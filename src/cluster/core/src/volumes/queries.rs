@@ -3,7 +3,7 @@
 //! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
 //! *claims* its named volumes, host directories and anonymous volumes, and runs only on their node.
 
-mod views;
+pub(crate) mod views;
 mod waits;
 
 pub use waits::{data_loss, unavailability};

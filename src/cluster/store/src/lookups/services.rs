@@ -11,14 +11,18 @@
 use crate::records::KeyKind;
 use crate::{MigratedService, Store};
 use peer_model::canary::{CanaryCommand, CanaryReport};
+use peer_model::ids::PublicId;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::jobs::{JobRuns, PreStartRun, PreStartState};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::services::progress::Progress;
+use peer_model::services::rebalance::Moves;
 use peer_model::services::rebalance::Rebalance;
 use peer_model::services::rollout::Rollout;
 use peer_model::services::{BlockedRevision, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
+use peer_model::tasks::Task;
+use peer_model::time::WallTime;
 
 // The lowest and the highest possible id, as the bounds of a key range.
 const FIRST_REVISION: RevisionId = RevisionId {
@@ -304,5 +308,31 @@ impl Store {
             Value::Rebalance(rebalance) => Some(rebalance),
             _ => None,
         })
+    }
+
+    /// Returns the remaining moves of a service's latest rebalancing, if it ever had one.
+    pub fn moves(&self, service: ServiceId) -> Option<&Moves> {
+        if let Value::Rebalance(rebalance) = self.get(&Key::Rebalance(service))? {
+            Some(&rebalance.moves)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the public id of a task's service. A task that outlives its service keeps that
+    /// service's id, even if a new service has the same name.
+    pub fn public_service_id(&self, task: &Task) -> PublicId {
+        if let Some(service) = self.service(task.service) {
+            // The leader stops the tasks of a removed service, so a live task belongs to this one.
+            if task.desired.is_live() || !service.is_revision_of_predecessor(task.revision) {
+                return service.public_id();
+            }
+        }
+
+        match self.revision(task.service, task.revision) {
+            Some(revision) => revision.service_public_id,
+            // Without the revision, the time of the creation is unknown. 0 is a placeholder.
+            None => task.service.public(WallTime(0)),
+        }
     }
 }

@@ -6,12 +6,12 @@
 //! 3. A self-signed certificate, until the CA is available.
 
 use super::{DASHBOARD_NAME, ServerNames, server_config};
-use crate::relay::Relay;
 use crate::wall_time;
 use anyhow::Context;
 use peer_identity::certs::{self, CertifiedKey};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_operations::agent_handle::AgentHandle;
+use peer_operations::relay::Relay;
 use rustls::ServerConfig;
 use rustls::server::NoClientAuth;
 use serde::{Deserialize, Serialize};

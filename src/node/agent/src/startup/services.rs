@@ -12,7 +12,6 @@ use crate::{
     AgentConfig, api_tls, cluster_network, dashboard, data_plane, disk_space, doctor, seed,
 };
 use peer_api::events::EventLog;
-use peer_api::relay::Relay;
 use peer_api::tls_listener::TlsServer;
 use peer_api::{Api, ApiDependencies, Dashboard, ModeSwitch};
 use peer_core::io::MeshEvent;
@@ -35,6 +34,7 @@ use peer_operations::logs::LogService;
 use peer_operations::networks::probe::ProbeService;
 use peer_operations::node_stats::NodeStats;
 use peer_operations::refusals::RefusalService;
+use peer_operations::relay::Relay;
 use peer_operations::volumes::{Coordinator, VolumeService};
 use peer_transport::Net;
 use std::io;

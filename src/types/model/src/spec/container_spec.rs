@@ -178,6 +178,15 @@ const DEFAULT_HEALTH_RETRIES: u32 = 3;
 const IMAGE_HEALTHCHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 impl ServiceSpec {
+    /// Returns the images that the spec names: those of its tasks, and those of its pre-start steps.
+    pub fn images(&self) -> Vec<&str> {
+        let steps = self.pre_start.iter().flat_map(|hook| &hook.steps);
+
+        let mut images = Vec::from_iter(self.task.container.images());
+        images.extend(steps.filter_map(|step| step.image.as_deref()));
+        images
+    }
+
     /// Returns how long a task may take to become healthy: the time that the engine needs to
     /// declare the container unhealthy, plus one more check.
     pub fn health_timeout(&self) -> Duration {

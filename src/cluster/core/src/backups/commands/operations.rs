@@ -7,12 +7,12 @@
 //! A *slot* is one replica's position in a service.
 
 use super::find_repository;
+use crate::backup_policies as policies;
 use crate::backups::editor::WorkEditor;
-use crate::backups::policies;
 use crate::cluster::ClusterState;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
 use crate::services::commands::ServiceValidator;
+use crate::write::ValidatedWrite;
 use peer_model::backups::{BackupJob, Job, Retention, Target};
 use peer_model::limits::MAX_OPERATIONS;
 use peer_model::record::Key;

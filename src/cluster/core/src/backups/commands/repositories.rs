@@ -3,12 +3,12 @@
 //! A repository's *cluster policy* schedules the backup of the cluster's own records.
 
 use super::find_repository;
-use crate::backups::editor::status_change;
-use crate::backups::policies;
+use crate::backup_policies as policies;
+use crate::backup_policies::status_change;
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
 use crate::io::{RepositoryError, RequestError, ResourceKind};
-use crate::list_names;
+use crate::query::list_names;
+use crate::write::ValidatedWrite;
 use peer_model::backups::{BackupStatus, ClusterPolicy, Repository, RepositoryAccess, Retention};
 use peer_model::limits::MAX_REPOSITORIES;
 use peer_model::record::{Key, Value};

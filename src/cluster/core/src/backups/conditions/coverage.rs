@@ -3,7 +3,7 @@
 //! A backup is a choice. Once the cluster has a repository, the labels of each service must make
 //! that choice: they schedule a backup, or decline it.
 
-use crate::backups::policies;
+use crate::backup_policies as policies;
 use crate::cluster::ClusterState;
 use crate::query::list_names;
 use peer_api_types::{Condition, ConditionKind, Subject};

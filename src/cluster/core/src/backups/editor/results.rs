@@ -5,7 +5,7 @@
 //! backup.
 
 use super::{CHECK_INTERVAL, WorkEditor};
-use crate::backups::policies::Snapshots;
+use crate::backup_policies::Snapshots;
 use peer_model::backups::{
     Assignment, BackupFailure, BackupJob, BackupStatus, BackupSuccess, Job, Operation,
     OperationOutcome, ScheduleState,

@@ -3,8 +3,8 @@
 //! A *target* is what is backed up: a volume or the cluster itself. An *instant* is a time at which
 //! a schedule starts a backup.
 
-use crate::backups::editor::status_change;
-use crate::backups::policies::ScheduledBackup;
+use crate::backup_policies::ScheduledBackup;
+use crate::backup_policies::status_change;
 use crate::cluster::Changes;
 use peer_model::backups::{BackupStatus, ScheduleState, Target};
 use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;

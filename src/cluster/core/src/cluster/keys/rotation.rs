@@ -5,7 +5,7 @@
 //! record with its role and its public keys.
 
 use super::current_key;
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::io::RequestError;
 use peer_crypto::{ClusterSecret, SealError};
 use peer_model::ids::NodeId;

@@ -3,7 +3,7 @@
 //! A *generation* is one run of this agent. A *term* identifies one period of leadership.
 
 use super::{EventRecorder, hostname_or_empty};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::cluster_events::builder::EventBuilder;
 use crate::cluster_events::{ClusterEventKind, StartTime};
 use peer_model::ids::NodeId;

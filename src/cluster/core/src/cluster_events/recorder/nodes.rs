@@ -3,7 +3,7 @@
 //! A *snapshot* is the last reported state of a node. An event describes how it has changed.
 
 use super::{AVAILABILITY, DISK_PRESSURE, EventRecorder, ROLE, STATE};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::cluster_events::ClusterEventKind;
 use crate::cluster_events::builder::EventBuilder;
 use peer_model::ids::NodeId;

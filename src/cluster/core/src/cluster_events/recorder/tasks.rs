@@ -3,7 +3,7 @@
 //! A *snapshot* is the last reported state of a task. An event describes how it has changed.
 
 use super::{DESIRED, EventRecorder, STATE, hostname_or_empty};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::cluster_events::builder::EventBuilder;
 use crate::cluster_events::{ClusterEventKind, change_id};
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};

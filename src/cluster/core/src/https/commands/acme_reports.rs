@@ -19,8 +19,8 @@ mod orders;
 
 use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition};
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
+use crate::write::ValidatedWrite;
 use account::{fail_account, store_account, store_next_key};
 use issued::{store_issued, store_window};
 use orders::{fail_order, store_pending_order};

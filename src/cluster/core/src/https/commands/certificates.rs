@@ -12,11 +12,11 @@ pub use settings::define_update_settings;
 
 use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::https::TlsRecords;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::query::list_names;
 use crate::trust::sealing::open_secret_text;
+use crate::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{
     AcmeState, Certificate, CertificateChain, CertificateId, CertificateOrder, TlsError,

@@ -1,11 +1,11 @@
 //! The commands that begin and end the maintenance of a host.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, Warning, WarningCode};
 use crate::permissions::Subject;
 use crate::ports::private::absent_nodes_warning;
+use crate::write::ValidatedWrite;
 use peer_model::https::edge::IpNet;
 use peer_model::https::host::HostName;
 use peer_model::https::maintenance::Maintenance;

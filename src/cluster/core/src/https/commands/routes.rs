@@ -24,7 +24,7 @@ mod warnings;
 pub use settings::define_update_settings;
 pub use warnings::{certificate_warnings, changed_target_warning, shared_route_warning};
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use crate::io::EdgeError;
 use crate::ports::published::{publishes_tcp, tcp_publishers};
 use peer_model::https::host::HostName;

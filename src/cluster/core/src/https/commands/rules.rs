@@ -1,9 +1,9 @@
 //! Validation of what the rules of routes refer to: secrets, configs and other services.
 
+use crate::cluster::references::split_suffix;
 use crate::cluster::references::{Resolver, replaces_file};
 use crate::cluster::{ClusterState, SpecCache};
 use crate::io::{RequestError, Warning, WarningCode};
-use crate::stacks::split_suffix;
 use crate::trust::sealing::open_content;
 use peer_crypto::Keyring;
 use peer_model::https::htpasswd;

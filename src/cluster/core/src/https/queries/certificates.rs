@@ -3,7 +3,6 @@
 //! An operator *adds* a certificate, or the leader *orders* one from a certificate authority, in
 //! one or more *attempts*.
 
-use crate::cluster::StoreExt;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::https::views::{

@@ -4,7 +4,7 @@
 //! A route's *target* is the port in the container, and its *destination* ([`RouteTarget`]) is that
 //! port of its service. After the target has changed, a task can still serve the previous one.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::ports::published::tcp_publishers;
 use crate::query::Query;
 use crate::query::view::{BlockedNode, LocalRouteTarget, RouteConflict, RouteView, RuleFault};

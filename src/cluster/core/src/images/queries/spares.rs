@@ -5,7 +5,7 @@
 //! *worker* is a node that may only run tasks, and any other is a *full node*. A task is *live* if
 //! its desired state is `Ready` or `Running`.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::planning::node_infos;
 use crate::query::Query;
 use crate::query::view::SpareImage;

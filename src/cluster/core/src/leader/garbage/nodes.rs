@@ -10,7 +10,7 @@
 //! `Garbage::removed_nodes`.
 
 use super::{Garbage, is_recent};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::leader::former_nodes::is_inheritable;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value, WriteId};

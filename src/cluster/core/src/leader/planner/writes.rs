@@ -2,7 +2,6 @@
 //!
 //! The states of tasks and rollouts only move forward. Debug builds assert this.
 
-use crate::cluster::StoreExt;
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::services::migration;

@@ -9,8 +9,8 @@
 
 use super::LocalTasks;
 use super::start_blockers::binding_wait;
+use crate::cluster::SpecCache;
 use crate::cluster::references::Resolver;
-use crate::cluster::{SpecCache, StoreExt};
 use crate::local::task_keys::waiting_reason;
 use crate::routing::target_moves;
 use crate::volumes::earlier::earlier_volumes;

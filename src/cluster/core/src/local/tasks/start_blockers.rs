@@ -5,7 +5,7 @@
 //! *live* if its desired state is `Ready` or `Running`.
 
 use super::LocalTasks;
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::tasks::{Task, TaskStatus};
 use peer_model::trust::Role;

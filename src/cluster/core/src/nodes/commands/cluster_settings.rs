@@ -1,10 +1,10 @@
 //! Validation of the requests that change the cluster's settings, or replace its key or its tokens.
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::trust::commands::admission::renew_standing_tokens;
+use crate::write::ValidatedWrite;
 use peer_model::limits;
 use peer_model::record::{Hlc, Key, SwarmSettings, Value};
 use peer_model::trust::Role;

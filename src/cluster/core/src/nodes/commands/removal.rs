@@ -9,14 +9,14 @@
 //! - A removal is refused if the remaining nodes could not elect a leader.
 //! - The write that removes a full node also replaces the cluster key.
 
-use super::check_node_exists;
 use super::voters::{quorum_at_risk, remaining_voters};
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::check_node_exists;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Definition, ReplyKind, Sender};
-use crate::command::write::ValidatedWrite;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::io::RequestError;
+use crate::write::ValidatedWrite;
 use peer_model::ids::NodeId;
 use peer_model::nodes::NodeSpec;
 use peer_model::record::{Key, Value};

@@ -4,7 +4,7 @@
 //! is *reachable* if the failure detector considers it alive or suspect. Only a *full node*, which
 //! is any node but a worker, can be a voter.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use peer_model::ids::NodeId;
 

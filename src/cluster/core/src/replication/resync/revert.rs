@@ -7,7 +7,7 @@
 //! record, or one that has replaced it.
 
 use crate::cluster::ClusterState;
-use crate::trust::worker_filter::{Permission, permission};
+use crate::worker_filter::{Permission, permission};
 use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::{Key, LogId, Record};

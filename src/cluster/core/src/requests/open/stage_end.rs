@@ -10,7 +10,7 @@
 
 use super::recovery::Recovery;
 use super::{AfterBarrier, OpenRequest, OpenRequests, Stage, Submission, empty_receipt, reply};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::command::definition::ReplyKind;
 use crate::io::{
     PersistId, Reply, RequestError, RequestId, Ticket, Warning, WarningCode, WriteReceipt,

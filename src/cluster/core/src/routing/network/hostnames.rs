@@ -3,8 +3,8 @@
 //! An *overlay* is a network that spans the cluster. The *router* is this node's gateway to the
 //! overlays, and runs their DNS server. A *standalone* container is one that is not a task.
 
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
 use peer_model::engine::ContainerPlan;
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::spec::ServiceSpec;

@@ -8,7 +8,7 @@
 //! gets no tunnel.
 
 use super::NetworkRoutes;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::networks::{Attachments, NodeBlocks};
 use peer_network::table::Peer;

@@ -1,8 +1,8 @@
 //! The network table's entries for services: their DNS names and virtual IPs on each network.
 
 use super::{NetworkRoutes, peer_group, stack_of};
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Hlc, RevisionId};

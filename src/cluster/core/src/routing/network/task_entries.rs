@@ -3,7 +3,7 @@
 
 use super::hostnames::hostname;
 use super::{NetworkRoutes, stack_of};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::routing::endpoints::status_for_routing;
 use crate::routing::{liveness_of, routing_rank, task_liveness};
 use peer_model::ids::NodeId;

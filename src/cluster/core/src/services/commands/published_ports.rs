@@ -6,7 +6,6 @@
 //! can confirm that it has applied the change.
 
 use super::ServiceValidator;
-use crate::cluster::StoreExt;
 use crate::https::commands::routes::RouteCheck;
 use crate::https::commands::rules::{changes_guards, unguarded_warning};
 use crate::io::{RequestError, Warning};

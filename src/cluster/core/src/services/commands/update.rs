@@ -10,18 +10,18 @@
 
 use super::{ServiceValidator, StoredSpec, label_warnings, write_service};
 use crate::canary::commands::{check_running_tasks, check_stable_ports};
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::routes::{
     certificate_warnings, changed_target_warning, shared_route_warning,
 };
 use crate::io::{RequestError, Warning};
 use crate::jobs::commands::{check_schedule_kept, schedule_changes};
-use crate::jobs::owned::HookAction;
 use crate::ports::private::check_rollback_target;
+use crate::services::owned_jobs::HookAction;
 use crate::trust::sealing::open_spec;
 use crate::volumes::spec_changes::{check_data, release_disowned};
 use crate::volumes::standby;
 use crate::volumes::writers::{Companions, check_writers};
+use crate::write::ValidatedWrite;
 use peer_model::ids::{PublicId, ServiceId};
 use peer_model::images::ImageRef;
 use peer_model::record::{Hlc, RevisionId};

@@ -5,7 +5,6 @@
 //! tasks of the service, and then a plain lack of progress.
 
 use super::{ServiceSurvey, with_obstacle};
-use crate::cluster::StoreExt;
 use crate::query::Query;
 use crate::query::describe::age;
 use crate::tasks::health::{BLOCKED_GRACE, PROGRESS_GRACE};

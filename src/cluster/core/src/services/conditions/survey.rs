@@ -6,7 +6,7 @@
 //! start.
 
 use super::{ServiceSurvey, Tally};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::jobs::conditions::volume_borrower;
 use crate::planning::node_info;
 use crate::query::Query;

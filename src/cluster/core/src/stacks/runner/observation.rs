@@ -5,10 +5,10 @@
 use super::crashes::{Crashes, see_tasks};
 use crate::canary::queries::awaits_promotion;
 use crate::cluster::ClusterState;
+use crate::cluster::references::split_suffix;
 use crate::ports::conditions::is_applying_restriction;
 use crate::routing::Restrictions;
 use crate::stacks::Deployed;
-use crate::stacks::writer::split_suffix;
 use crate::volumes::standby::conversion;
 use peer_model::ids::TaskId;
 use peer_model::jobs::{PreStartState, RunOutcome};

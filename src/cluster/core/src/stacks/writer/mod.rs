@@ -13,17 +13,16 @@ mod services;
 mod versions;
 
 pub use harm::{has_run_on_volume, may_upgrade_data};
-pub use versions::split_suffix;
 
 use super::draft::Draft;
 use super::plan::Plan;
-use super::trial::{Trial, encoded_len};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::AuditDraft;
 use crate::command::versions::require_features;
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::permissions::{self, Territory};
+use crate::trial::{Trial, encoded_len};
+use crate::write::ValidatedWrite;
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::ServiceSpec;
 use peer_model::stacks::{Change, Release, Verb};

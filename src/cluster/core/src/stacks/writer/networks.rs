@@ -1,6 +1,6 @@
 //! Compares the networks of a manifest with those that exist, which cannot be changed.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::{RequestError, StackError, Warning, WarningCode};
 use crate::networks::creation::check_encryption;
 use crate::stacks::Refusal;

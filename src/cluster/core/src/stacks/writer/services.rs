@@ -5,7 +5,6 @@ use super::harm::{Harm, has_completed_task};
 use super::restarts::{defer_implied_policy, has_stopped_replica};
 use super::restore::Restoration;
 use crate::cluster::ClusterState;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::services::commands::ServiceValidator;
 use crate::stacks::history::History;
@@ -13,6 +12,7 @@ use crate::stacks::plan::service_part;
 use crate::stacks::{Deployed, Refusal};
 use crate::trust::sealing::{auth_context, open_spec};
 use crate::volumes::commands::existing_bindings;
+use crate::write::ValidatedWrite;
 use peer_api_types::{ChangeAction, Difference, ManifestService, PlannedChange, ServiceSpec};
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
@@ -111,7 +111,8 @@ impl Writer<'_> {
         }
 
         let write = ServiceValidator::new(self.trial.cluster).remove(id, None)?;
-        let leftovers = crate::stacks::leftovers_of_service(id, self.cluster(), self.now.wall);
+        let leftovers =
+            crate::stacks::data::leftovers_of_service(id, self.cluster(), self.now.wall);
         let write = write.with(leftovers, Vec::new());
         self.apply(write, service_change(Verb::Remove, name), "")
     }

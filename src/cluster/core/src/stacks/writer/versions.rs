@@ -6,6 +6,7 @@
 //! selected, or else the latest rotation after that one.
 
 use crate::cluster::ClusterState;
+use crate::cluster::references::split_suffix;
 use crate::io::{RequestError, StackError};
 use crate::stacks::draft::Draft;
 use peer_api_types::{DependencyCondition, ServiceSpec, VERSION_OF_LABEL};
@@ -198,11 +199,4 @@ impl Lookups {
             StackError::Refused(format!("{kind} {version} was removed"))
         })
     }
-}
-
-/// Splits a name such as `key.v3` into `key` and 3. A name without a suffix has the number 1.
-pub fn split_suffix(name: &str) -> (&str, u32) {
-    let split = name.rsplit_once(".v");
-    let numbered = split.and_then(|(base, number)| Some((base, number.parse().ok()?)));
-    numbered.unwrap_or((name, 1))
 }

@@ -6,10 +6,10 @@
 
 use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
 use crate::io::{Warning, WarningCode};
 use crate::trust::autolock;
+use crate::write::ValidatedWrite;
 use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};
 use peer_model::spec::Protocol;

@@ -33,10 +33,10 @@ pub use credentials::{
 pub use token_checks::derive_standing_token;
 pub use token_checks::{ValidToken, check_token, standing_token};
 
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{AdmissionError, Candidate, RequestError};
+use crate::write::ValidatedWrite;
 use peer_model::audit::Actor;
 use peer_model::ids::TokenId;
 use peer_model::limits::MAX_MEMBERS;

@@ -33,7 +33,7 @@ impl<'a> Query<'a> {
 
     /// Returns the stack that a volume belongs to.
     pub fn stack_of_volume(&self, name: &str) -> Option<String> {
-        permissions::ownership::stack_of_volume(name, self.cluster)
+        crate::ownership::stack_of_volume(name, self.cluster)
     }
 
     /// Returns the API's CA with its key. Returns `None` on a worker, and until the CA and the

@@ -5,7 +5,6 @@
 //! nodes*. An *issued* token has a record and expires, and a *standing* one, which Docker's API
 //! shows, does neither (see [`admission`]).
 
-use crate::cluster::StoreExt;
 use crate::io::RequestError;
 use crate::query::Query;
 use crate::trust::commands::admission;

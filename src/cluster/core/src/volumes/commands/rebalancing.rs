@@ -4,8 +4,8 @@
 use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
 use crate::command::pins::PinTarget;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
+use crate::write::ValidatedWrite;
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, Value};
 use peer_model::services::rebalance::{Moves, Rebalance, RebalancePolicy};

@@ -3,14 +3,43 @@
 //! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
 //! *claims* the volumes that tie it to that node.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::query::Query;
-use crate::query::view::VolumeView;
+use crate::volumes::standby::queries::StandbyView;
+use peer_model::backups::BackupStatus;
 use peer_model::backups::Target;
+use peer_model::ids::TaskId;
+use peer_model::record::Hlc;
 use peer_model::record::Key;
 use peer_model::tasks::{Slot, Task, TaskPhase};
 use peer_model::volumes::{UNSELECTED_NODE, VolumeBinding};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A bound volume and its users.
+#[derive(Debug, Clone)]
+pub struct VolumeView {
+    /// The binding's record.
+    pub binding: VolumeBinding,
+    /// The binding's `Version.Index`.
+    pub index: Hlc,
+    /// The hostname of the node that has the data.
+    pub hostname: String,
+    /// True if that node is a member that is not down, and its engine is reachable.
+    pub is_available: bool,
+    /// True if that node reports that it no longer has the data.
+    pub is_missing: bool,
+    /// The names of the services whose tasks claim the volume, or would claim it if scaled up.
+    pub services: BTreeSet<String>,
+    /// The assigned tasks that claim the volume and have not finished. A copy may begin once the
+    /// volume's own node has received the *hold*, which stops them, and lists no such task.
+    pub tasks: Vec<TaskId>,
+    /// The name of a job that runs on the volume, and whose restart policy allows no further start.
+    pub uninterruptible_job: Option<String>,
+    /// The state of the backups, if the volume has a schedule or has had a backup.
+    pub backup: Option<BackupStatus>,
+    /// The standby, if the binding has a [`VolumeBinding::replication`].
+    pub standby: Option<StandbyView>,
+}
 
 impl Query<'_> {
     /// Returns all bound volumes, sorted by name.

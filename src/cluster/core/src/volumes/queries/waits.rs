@@ -3,7 +3,7 @@
 //! A volume's *binding* is the record that names the node with its data. A task *claims* the
 //! volumes that tie it to that node.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::query::Query;
 use peer_model::ids::NodeId;
 use peer_model::nodes::EngineState;

@@ -8,13 +8,13 @@
 //! - A failover happens only while the primary is lost, and only to a complete snapshot.
 
 use super::sets::{self, VolumeSet};
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Context, Definition};
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, StandbyError};
 use crate::permissions::Subject;
 use crate::volumes::commands::{check_bind, check_not_held, find_binding};
 use crate::volumes::queries::{data_loss, unavailability};
+use crate::write::ValidatedWrite;
 use peer_model::ids::NodeId;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::trust::access::ClientRole;
@@ -118,7 +118,7 @@ fn assign(
     node: NodeId,
     cluster: &ClusterState,
 ) -> Result<Changes, RequestError> {
-    crate::nodes::commands::check_node_exists(node, cluster)?;
+    crate::cluster::check_node_exists(node, cluster)?;
 
     let mut changes = Changes::new();
     for set in sets_of(bindings, cluster) {

@@ -20,5 +20,4 @@ pub(crate) mod groups;
 pub(crate) mod nodes;
 pub(crate) mod planner;
 pub(crate) mod queries;
-pub(crate) mod reports;
 pub(crate) mod sets;

@@ -2,7 +2,7 @@
 
 use super::groups::volumes_by_replica;
 use super::sets;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::io::{RequestError, StandbyError};
 use crate::query::list_names;
 use peer_model::ids::NodeId;

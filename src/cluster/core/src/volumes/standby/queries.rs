@@ -3,7 +3,6 @@
 use super::commands::is_primary_lost;
 use super::groups::{RequestedStorage, Writers};
 use super::sets::{self, UsableStandby, VolumeSet};
-use crate::cluster::StoreExt;
 use crate::query::Query;
 use crate::query::describe::age;
 use crate::volumes::queries::unavailability;

@@ -7,10 +7,10 @@
 
 use super::open_attempt;
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::certificates::state_change;
 use crate::https::schedule;
 use crate::io::RequestError;
+use crate::write::ValidatedWrite;
 use peer_model::https::{
     AccountCredentials, AcmeAccount, AcmeRegistration, AcmeState, Attempts, Failure, JobTicket,
     NextAccountKey, SecretText, TlsError,

@@ -9,11 +9,11 @@
 
 use super::orders::{failed_order, open_order};
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::certificates::{put_certificate, put_order};
 use crate::https::schedule::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::https::{TlsRecords, schedule};
 use crate::io::RequestError;
+use crate::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{
     Certificate, CertificateId, Failure, FailureKind, Issuance, JobTicket, LimitScope,

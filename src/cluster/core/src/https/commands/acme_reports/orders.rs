@@ -6,11 +6,11 @@
 use super::account::account_change;
 use super::open_attempt;
 use crate::cluster::{Changes, ClusterState};
-use crate::command::write::ValidatedWrite;
 use crate::https::commands::certificates::put_order;
 use crate::https::schedule;
 use crate::https::schedule::AT_ONCE;
 use crate::io::RequestError;
+use crate::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{
     CertificateOrder, Failure, FailureKind, JobTicket, PendingOrder, TlsError, UnsealedOrder,

@@ -6,10 +6,10 @@
 use super::{put_order, state_change};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::https::schedule::AT_ONCE;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{RequestError, Warning, WarningCode};
+use crate::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{AcmeState, Attempts, CertificateOrder, TlsError};
 use peer_model::time::WallTime;

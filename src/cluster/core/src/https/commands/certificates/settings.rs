@@ -2,9 +2,9 @@
 
 use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::trust::sealing::open_secret_text;
+use crate::write::ValidatedWrite;
 use peer_model::https::{
     AcmeSettings, AcmeSettingsChange, ExternalAccount, UnsealedExternalAccount,
 };

@@ -1,10 +1,10 @@
 //! Validation of the settings of the *edge*: every node's listeners on the HTTP and HTTPS ports.
 
 use super::check_unpublished;
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{EdgeError, RequestError};
+use crate::write::ValidatedWrite;
 use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::record::{Key, Value};
 use peer_store::Store;

@@ -8,10 +8,10 @@
 //! A parameter `earlier` has the changes of the preceding requests of the same batch.
 
 use super::{seal_context, settings, write_token};
-use crate::cluster::{Changes, ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
-use crate::command::write::ValidatedWrite;
 use crate::io::{AdmissionError, RequestError};
+use crate::write::ValidatedWrite;
 use peer_crypto::TokenSecret;
 use peer_model::ids::TokenId;
 use peer_model::record::{ClusterSettings, Key, Value};

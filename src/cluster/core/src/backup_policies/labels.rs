@@ -4,7 +4,7 @@
 //! data. A *dump* is the output of a service's dump command, which is stored instead of a volume's
 //! files.
 
-use crate::backups::policies;
+use crate::backup_policies as policies;
 use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::services::Service;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 /// Reports a policy that is misplaced, names no existing repository or leaves out data, or whose
 /// dump stands for no known volume.
-pub(super) fn misconfiguration(
+pub(crate) fn misconfiguration(
     query: &Query<'_>,
     service: &Service,
     spec: &ServiceSpec,
@@ -136,7 +136,7 @@ fn unknown_dumped_volume(query: &Query<'_>, spec: &ServiceSpec, volume: &str) ->
 }
 
 /// Reports the services whose volume follows the different policy of another service.
-pub(super) fn competing_policies(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+pub(crate) fn competing_policies(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let cluster = query.cluster;
     let effective = policies::groups_with_policy(cluster);
 

@@ -4,8 +4,7 @@
 //! belongs to a stack if no other uses it.
 
 use crate::cluster::ClusterState;
-use crate::command::write::ValidatedWrite;
-use crate::images::commands::images_of;
+use crate::write::ValidatedWrite;
 use peer_model::deletion::Data;
 use peer_model::ids::ServiceId;
 use peer_model::images::pushed::normalize_name;
@@ -53,7 +52,7 @@ pub fn stack_of_record(key: &Key, cluster: &ClusterState) -> Option<String> {
         Key::Volume(name) => return stack_of_volume(name, cluster),
         Key::PushedImage(name) => {
             let uses = |_: &Service, spec: &ServiceSpec| {
-                images_of(spec).iter().any(|it| normalize_name(it) == *name)
+                spec.images().iter().any(|it| normalize_name(it) == *name)
             };
             return only_user(&Data::Image(name.clone()), uses, cluster);
         }
@@ -101,4 +100,9 @@ fn only_user(
         [stack] => stack.map(str::to_owned),
         _ => None,
     }
+}
+
+/// Returns the name of the stack that a service belongs to.
+pub(crate) fn stack_of<'a>(service: &'a Service, cluster: &'a ClusterState) -> Option<&'a str> {
+    cluster.specs.get(service.current)?.stack()
 }

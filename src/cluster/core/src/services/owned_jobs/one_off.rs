@@ -3,10 +3,10 @@
 
 use super::{OwnedTask, job_deletions};
 use crate::cluster::Changes;
-use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind, RunError};
 use crate::jobs::commands::is_command;
 use crate::services::commands::ServiceValidator;
+use crate::write::ValidatedWrite;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{Run, RunCause, RunClient};
 use peer_model::limits::{COMMAND_HISTORY, MAX_RUN_TIMEOUT, MAX_RUNNING_COMMANDS};

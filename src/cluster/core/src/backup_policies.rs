@@ -7,11 +7,14 @@
 //! - A volume is *bound* to the node that has its data.
 
 mod dumps;
+pub(crate) mod labels;
 
 pub use dumps::{DumpScope, Snapshots, dump_scope};
 
 use crate::cluster::ClusterState;
+use peer_model::backups::BackupStatus;
 use peer_model::backups::{BackupJob, Repository, Retention, Target};
+use peer_model::record::{Key, Value};
 use peer_model::services::Service;
 use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Mode, Schedule, ServiceSpec};
 use peer_model::tasks::Slot;
@@ -224,4 +227,10 @@ pub fn scheduled_backups(cluster: &ClusterState) -> Vec<ScheduledBackup<'_>> {
     }
 
     backups
+}
+
+/// Returns the change that stores `status`.
+pub fn status_change(status: BackupStatus) -> (Key, Option<Value>) {
+    let key = Key::BackupStatus(status.target.clone());
+    (key, Some(Value::BackupStatus(Box::new(status))))
 }

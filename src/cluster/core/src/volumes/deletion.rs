@@ -1,12 +1,14 @@
 //! Validation of the requests that start and confirm a deletion.
 
-use super::{check_not_pending, epoch, is_pending};
 use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition, Sender};
-use crate::command::write::ValidatedWrite;
+use crate::deletion::{check_not_pending, epoch, is_pending};
 use crate::io::{DeletionError, RequestError};
+use crate::ownership::stack_of;
 use crate::permissions::Subject;
+use crate::query::Query;
 use crate::volumes::commands::{check_not_held, release};
+use crate::write::ValidatedWrite;
 use peer_model::backups::Target;
 use peer_model::deletion::{Data, Deletion, DeletionRequest};
 use peer_model::ids::NodeId;
@@ -117,7 +119,7 @@ pub fn mounting_services(
 
     let mut services = BTreeMap::new();
     for service in store.listed_services() {
-        if removed_stack.is_some() && crate::stacks::stack_of(service, cluster) == removed_stack {
+        if removed_stack.is_some() && stack_of(service, cluster) == removed_stack {
             continue;
         }
 
@@ -197,4 +199,11 @@ fn confirm(id: Hlc, node: NodeId, store: &Store) -> ValidatedWrite {
         });
     }
     ValidatedWrite::new(id.0, key, changes)
+}
+
+impl Query<'_> {
+    /// Checks that an operator may delete these volumes, as the leader would.
+    pub fn check_deletable(&self, volumes: &BTreeSet<String>) -> Result<(), RequestError> {
+        check_volumes(volumes, self.cluster)
+    }
 }

@@ -14,9 +14,12 @@ mod one_off;
 
 pub(crate) use hooks::HookAction;
 
-use super::commands::{check_unowned, is_command};
 use crate::cluster::Changes;
+use crate::command::definition::Definition;
+use crate::command::pins::PinTarget;
 use crate::io::{RequestError, RunError};
+use crate::jobs::commands::{check_unowned, is_command};
+use crate::permissions::Subject;
 use crate::services::commands::{ServiceValidator, current_revision};
 use crate::trust::sealing::{auth_context, into_text, open_spec};
 use peer_model::ids::ServiceId;
@@ -26,6 +29,23 @@ use peer_model::services::{Revision, Service};
 use peer_model::spec;
 use peer_model::spec::{DumpLoad, OneOff};
 use peer_model::time::{Now, WallTime};
+use peer_model::trust::access::ClientRole;
+use std::time::Duration;
+
+/// Defines a one-off command.
+pub fn define_run_command(
+    id: ServiceId,
+    command: &OneOff,
+    timeout: Duration,
+    is_detached: bool,
+) -> Definition<'_> {
+    Definition::new("service.run", move |context| {
+        let mut validator = ServiceValidator::new(context.cluster);
+        validator.run_command(id, command, timeout, is_detached, context.now)
+    })
+    .open_to(ClientRole::Debug, [Subject::Service(id)])
+    .pinned_to([PinTarget::Service(id)])
+}
 
 /// How the task of an owned job differs from those of its owner.
 #[derive(Clone, Copy)]

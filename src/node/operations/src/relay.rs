@@ -8,11 +8,11 @@
 //!
 //! The worker sends a `RelayRequest`, and the full node sends a `RelayResponse`.
 
+use crate::agent_handle::AgentHandle;
 use peer_identity::certs::CertifiedKey;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
 use peer_model::trust::Role;
-use peer_operations::agent_handle::AgentHandle;
 use peer_transport::Net;
 use peer_transport::stream::{ByteStream, Client, FrameLimits, Protocol, StreamKind};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ const MAX_CANDIDATES: usize = 3;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The protocol of a relay stream.
-pub(crate) struct RelayProtocol;
+pub struct RelayProtocol;
 
 impl Protocol for RelayProtocol {
     const KIND: StreamKind = StreamKind::Relay;
@@ -51,11 +51,12 @@ impl Protocol for RelayProtocol {
 /// The first message of a worker. The full node cannot verify the client address and the names that
 /// the worker puts in it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum RelayRequest {
+pub enum RelayRequest {
     /// Requests [`RelayResponse::Ready`]. The TLS connection of the client at `source` follows.
-    /// `names` are the worker's names and addresses for the server certificate.
     Client {
+        /// The client's address.
         source: SocketAddr,
+        /// The worker's names and addresses, for the server certificate.
         names: Vec<String>,
     },
     /// Requests [`RelayResponse::Certificate`].
@@ -64,8 +65,10 @@ pub(crate) enum RelayRequest {
 
 /// The first message of a full node. A node that cannot serve the request closes the stream.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum RelayResponse {
+pub enum RelayResponse {
+    /// The full node accepts the connection.
     Ready,
+    /// The dashboard's certificate.
     Certificate(CertifiedKey),
 }
 
@@ -84,7 +87,7 @@ impl Relay {
 
     /// Copies a client's connection to and from a full node until it ends. Fails if no full node
     /// accepts it.
-    pub(crate) async fn forward(
+    pub async fn forward(
         &self,
         mut client: TcpStream,
         source: SocketAddr,
@@ -117,7 +120,7 @@ impl Relay {
     }
 
     /// Gets a certificate for this node's dashboard from a full node.
-    pub(crate) async fn dashboard_certificate(&self) -> io::Result<CertifiedKey> {
+    pub async fn dashboard_certificate(&self) -> io::Result<CertifiedKey> {
         let (response, _) = self.open(&RelayRequest::DashboardCertificate).await?;
         match response {
             RelayResponse::Certificate(certified) => Ok(certified),
