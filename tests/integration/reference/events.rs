@@ -6,8 +6,8 @@ use peer_api_types::{RunState, UpdateState};
 use peer_model::canary::{CanaryOutcome, STEP_ACTION};
 use std::collections::BTreeSet;
 
-const FOLDER: &str = "src/cluster/core/src/cluster_events";
-const SOURCE: &str = "src/cluster/core/src/cluster_events/mod.rs";
+const FOLDER: &str = "src/cluster/core/src/machinery/cluster_events";
+const SOURCE: &str = "src/cluster/core/src/machinery/cluster_events/mod.rs";
 
 /// Returns every word that the code can put into an event as its type, its action, the name of an
 /// attribute or a fixed value.

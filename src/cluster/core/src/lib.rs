@@ -47,120 +47,48 @@
 //! - R1 to R10, which the submodules cite, are the lease rules in `docs/internals/consensus.md`.
 //!   The glossary in `ARCHITECTURE.md` defines the other terms.
 //!
-//! # Features
+//! # Layers
 //!
-//! Each feature has one module: `services`, `tasks`, `jobs`, `canary`, `nodes`, `networks`,
-//! `ports`, `https`, `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and
-//! `trust`. These submodules have the same job in all of them:
+//! A module imports only from its own layer and from the ones before it, and no modules import each
+//! other in a circle. `scripts/lint` checks both.
 //!
-//! | Submodule | Responsibility |
+//! | Layer | Content |
 //! |---|---|
-//! | `commands` | Defines each command: its validation on the leader, and its other properties |
-//! | `queries` | Copies the state that the API shows |
-//! | `conditions` | Derives what is wrong |
-//! | `controller` | Acts on the leader after a change or at a deadline, as a `Controller` |
-//!
-//! # Shared modules
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | [`io`] | Events, effects and requests: the interface to the driver |
-//! | `boot`, `disk` | Startup from the persisted state |
-//! | `driver_events`, `timers`, `fixpoint` | The three steps of [`Core::handle`] |
-//! | `messages`, `outputs` | The paths of messages and of the components' outputs |
-//! | `outbox` | The effect queue, which enforces *persist before send* |
-//! | `cluster` | The records, the members, the lease and the log |
-//! | [`consensus`], `entries` | The link between the lease and the log, and the log's contents |
-//! | `replication` | When and where records are sent |
-//! | `command` | The types with which a feature defines a command |
-//! | `requests` | The dispatch of requests, the wait for replies, the queue, the audit log |
-//! | `leader` | Catching up, deciding commands, planning and granting run permits |
-//! | `controller` | The interface between the leader and the features' controllers |
-//! | [`work`] | The changes that concern each background task of the agent |
-//! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
-//! | `local` | This node's tasks, run permits and description |
-//! | `routing` | The route and network tables, and deregistration of tasks before they stop |
-//! | `housekeeping`, `shutdown`, `machine_shutdown` | Periodic cleanup, and the agent's exit |
-//! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
-//! | `conditions` | The list of all features' conditions |
-//! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
+//! | `state` | What this node has: the records, the lease, the log, and the driver's interface |
+//! | `machinery` | What all features use: commands, permissions, controllers, queries and routing |
+//! | `features` | One module for each thing that operators manage |
+//! | `wiring` | What connects them: dispatch, the leader, replication and this node's tasks |
 
-mod alerts;
-mod backup_policies;
-mod backups;
-mod binding_check;
-mod boot;
-mod canary;
-mod cluster;
-mod cluster_backup;
-pub mod cluster_events;
-mod command;
-mod conditions;
-pub mod consensus;
-mod controller;
-mod deletion;
-mod disk;
-mod driver_events;
-mod entries;
-mod fixpoint;
-mod housekeeping;
-mod https;
-mod images;
-pub mod inspect;
-pub mod io;
-mod jobs;
-mod leader;
-mod local;
-mod machine_shutdown;
-mod messages;
-mod multiset;
-mod networks;
-mod nodes;
-mod outbox;
-mod outputs;
-mod ownership;
-pub mod permissions;
-mod planning;
-mod ports;
-mod query;
-mod queue;
-mod replication;
-mod request_error;
-mod requests;
-mod routing;
-mod secrets;
-mod services;
-mod shutdown;
-pub mod stacks;
-mod tasks;
+mod features;
+mod machinery;
+mod state;
 #[cfg(test)]
 mod tests;
-mod ticket;
-mod timers;
-pub mod trace;
-mod trial;
-mod trust;
-pub mod view;
-mod volumes;
-pub mod work;
-mod worker_filter;
-mod write;
+mod wiring;
 
-pub use boot::BootError;
-pub use cluster_backup::{InvalidBackup, restored_values};
-pub use entries::decode_changes;
+pub use features::cluster_backup::{InvalidBackup, restored_values};
+pub use features::trust::autolock::Autolock;
+pub use features::trust::commands::admission::ValidToken;
+pub use features::{stacks, view};
+pub use machinery::query::{Query, list_names};
+pub use machinery::{cluster_events, permissions};
 pub use peer_membership::select_neighbors;
-pub use query::{Query, list_names};
-pub use trust::autolock::Autolock;
-pub use trust::commands::admission::ValidToken;
+pub use state::entries::decode_changes;
+pub use state::{consensus, io, work};
+pub use wiring::boot::BootError;
+pub use wiring::{inspect, trace};
 
-use cluster::ClusterState;
-use cluster_events::{ChangeTracker, ClusterEvent};
-use io::{Effect, Event};
+use features::{canary, https, trust};
+use machinery::cluster_events::{ChangeTracker, ClusterEvent};
+use machinery::{planning, query, routing};
 use peer_model::stacks::Submission;
 use peer_model::time::{MonoTime, Now};
 use peer_model::trust::grant::Grant;
 use rand::rngs::ChaCha8Rng;
+use state::cluster::ClusterState;
+use state::io::{Effect, Event};
+use state::outbox;
+use wiring::{housekeeping, leader, local, machine_shutdown, replication, requests, shutdown};
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {

@@ -119,9 +119,9 @@ const OPTIONS: [&str; 7] = [
 ];
 
 const CERTIFICATES: [&str; 3] = [
-    include_str!("../../../../src/node/identity/src/site_certs/testdata/ed25519.txt"),
-    include_str!("../../../../src/node/identity/src/site_certs/testdata/p256-sec1.txt"),
-    include_str!("../../../../src/node/identity/src/site_certs/testdata/rsa-pkcs1.txt"),
+    include_str!("../../../../src/system/identity/src/site_certs/testdata/ed25519.txt"),
+    include_str!("../../../../src/system/identity/src/site_certs/testdata/p256-sec1.txt"),
+    include_str!("../../../../src/system/identity/src/site_certs/testdata/rsa-pkcs1.txt"),
 ];
 
 fn main() -> io::Result<()> {

@@ -1,8 +1,8 @@
 //! Tests of join tokens and admissions.
 
 use super::*;
-use crate::io::{AdmissionError, Candidate};
-use crate::trust::commands::admission::derive_standing_token;
+use crate::features::trust::commands::admission::derive_standing_token;
+use crate::state::io::{AdmissionError, Candidate};
 use peer_crypto::TokenSecret;
 use peer_model::trust::{NodeKeys, PublicKey, Role, TokenState};
 

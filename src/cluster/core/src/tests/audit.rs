@@ -118,7 +118,7 @@ fn leader_deletes_oldest_entries_by_count_and_by_age() {
 
 #[test]
 fn container_accesses_do_not_displace_changes() {
-    use crate::io::ContainerAccess;
+    use crate::state::io::ContainerAccess;
     let mut node = SingleNode::new_leader();
     let access = |access| Request::RecordContainerAccess {
         access,

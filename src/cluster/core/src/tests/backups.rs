@@ -3,9 +3,9 @@
 use super::cluster::{Cluster, SEC, id};
 use super::conditions::texts;
 use super::*;
-use crate::backup_policies::Snapshots;
-use crate::backups::planner;
-use crate::io::VolumeChange;
+use crate::features::backup_policies::Snapshots;
+use crate::features::backups::planner;
+use crate::state::io::VolumeChange;
 use peer_api_types::ConditionKind;
 use peer_model::backups::{
     Job, Operation, OperationOutcome, RepositoryAccess, RepositoryRequest, Stored, Target,

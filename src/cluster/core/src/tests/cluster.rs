@@ -2,7 +2,7 @@
 
 use super::work::WorkChecker;
 use super::*;
-use crate::io::Candidate;
+use crate::state::io::Candidate;
 use peer_model::https::{AcmeJob, CertificateTable};
 use peer_model::record::{Hlc, Record, Stamp};
 use peer_model::trust::{NodeKeys, PublicKey, Role};

@@ -2,7 +2,7 @@
 
 use super::cluster::{id, secrets};
 use super::*;
-use crate::cluster::keys::ClusterKeys;
+use crate::state::cluster::keys::ClusterKeys;
 use peer_crypto::SealError;
 use peer_model::trust::Role::{Full, Worker};
 use peer_model::trust::sealed::Sealed;

@@ -2,7 +2,7 @@
 
 use super::cluster::{SEC, id};
 use super::*;
-use crate::io::BarrierKind;
+use crate::state::io::BarrierKind;
 use peer_model::command_log::LogMessage;
 use peer_model::networks::NetworkSettingsChange;
 use peer_model::record::Hlc;
@@ -563,7 +563,7 @@ fn rebalancing_is_refused_if_it_was_planned_from_other_tasks() {
 fn batch_with_deeply_nested_batches_is_refused() {
     let mut request = Request::RotateTokens;
     for _ in 0..2_000 {
-        request = Request::Batch(crate::io::Batch::new(&[request]));
+        request = Request::Batch(crate::state::io::Batch::new(&[request]));
     }
 
     let mut cluster = Cluster::new(&[Full]);

@@ -123,7 +123,7 @@ impl Scenario {
 
         // A rollback in only this record has format version 1, which the core converts.
         let cluster = &mut self.cluster.cores[0].cluster;
-        crate::services::migration::refresh(&Key::Rollout(service), cluster);
+        crate::features::services::migration::refresh(&Key::Rollout(service), cluster);
     }
 
     /// Lets the old task run, and gives up its successor, whose image is missing.

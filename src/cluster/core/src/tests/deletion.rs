@@ -2,7 +2,7 @@
 
 use super::cluster::{SEC, id};
 use super::*;
-use crate::io::{DeletionError, StackError, VolumeChange};
+use crate::state::io::{DeletionError, StackError, VolumeChange};
 use peer_model::deletion::{Deletion, DeletionRequest};
 use peer_model::images::pushed::ImageVersion;
 use peer_model::stacks::{BUILT_LABEL, StackAction, StackRequest};

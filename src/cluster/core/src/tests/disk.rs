@@ -145,7 +145,10 @@ fn first_boot_is_persisted_atomically() {
         .into_iter()
         .filter_map(|(k, v)| Some((k, v?)))
         .collect();
-    assert!(disk.contains_key(crate::disk::LEASE) && disk.contains_key(crate::disk::GENERATION));
+    assert!(
+        disk.contains_key(crate::state::disk::LEASE)
+            && disk.contains_key(crate::state::disk::GENERATION)
+    );
     assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodeSpec(ME)).is_some());
 }
 

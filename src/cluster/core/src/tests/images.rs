@@ -50,7 +50,7 @@ fn push_keeps_only_recent_versions_and_those_that_revisions_use() {
     let recent = node.core.query().pushed_version(&pinned('b'));
     assert!(recent.is_some(), "a deploy may be about to submit it");
 
-    node.advance(crate::images::commands::SUBMISSION_GRACE);
+    node.advance(crate::features::images::commands::SUBMISSION_GRACE);
     push(&mut node, 'c').unwrap();
     let query = node.core.query();
     let resolve = |image: &str| query.pushed_version(image).map(|version| version.id);

@@ -3,7 +3,7 @@
 //! The node has no engine, so a run ends only when a test commits its result.
 
 use super::*;
-use crate::io::{RunError, RunSignal};
+use crate::state::io::{RunError, RunSignal};
 use peer_model::jobs::{JobRuns, PreStartState, RunOutcome, RunResult};
 use peer_model::spec::OneOff;
 use serde_json::{Value as Json, json};
@@ -264,7 +264,8 @@ fn rollback_to_revision_with_failed_hook_is_refused_after_later_changes() {
     assert_eq!(run_error(fixture.roll_back(failed)), refusal);
 
     let node = &fixture.node;
-    let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+    let backup =
+        crate::features::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
     let mut revisions = backup.services[0].revisions.iter();
     assert!(revisions.all(|revision| Some(revision.id) != failed));
 }
@@ -326,7 +327,8 @@ fn backup_has_no_owned_job_and_no_revision_that_awaits_its_hook() {
         };
 
         let node = &fixture.node;
-        let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+        let backup =
+            crate::features::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
         assert_eq!(backup.services.len(), 1);
         assert_eq!(backup.services[0].service.current, expected);
         assert_eq!(backup.services[0].service.pre_start, None);
@@ -337,7 +339,8 @@ fn backup_has_no_owned_job_and_no_revision_that_awaits_its_hook() {
 #[test]
 fn restored_service_that_has_never_run_still_awaits_its_hook() {
     let node = Fixture::new(&with_hook(1)).node;
-    let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+    let backup =
+        crate::features::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
 
     let hook = backup.services[0].service.pre_start.unwrap();
     assert!(matches!(hook.state(None), PreStartState::Unknown(_)));
@@ -451,7 +454,8 @@ fn restored_job_that_had_not_finished_does_not_run() {
     let job = edited(scheduled_job(), "/Labels", json!({}));
     let job = edited(job, "/Mode/ReplicatedJob/TotalCompletions", json!(3));
     let node = Fixture::new(&job).node;
-    let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+    let backup =
+        crate::features::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
 
     let values = restored_values(backup).unwrap();
     let progress = values.iter().find_map(|(_, value)| match value {

@@ -232,7 +232,7 @@ fn replica_on_machine_that_shuts_down_ranks_behind_restarting_agent() {
     let mut node = SingleNode::new_leader();
     let rank = |node: &SingleNode| {
         let description = node.core.cluster.store.description(ME);
-        crate::routing::routing_rank(Liveness::Alive, None, description)
+        crate::machinery::routing::routing_rank(Liveness::Alive, None, description)
     };
     assert_eq!(rank(&node), Liveness::Alive);
 

@@ -41,11 +41,13 @@ mod writes;
 use self::cluster::Cluster;
 use self::engine::{Engine, Engines, created_container};
 use super::*;
-use crate::inspect::PersistedState;
-use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
-use crate::io::{MeshEvent, NetworkEvent, Notice, PersistId, RequestOptions, Ticket};
-use crate::shutdown::REMOVAL_TIMEOUT;
-use crate::work::WorkKind;
+use crate::machinery::command;
+use crate::state::entries;
+use crate::state::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
+use crate::state::io::{MeshEvent, NetworkEvent, Notice, PersistId, RequestOptions, Ticket};
+use crate::state::work::WorkKind;
+use crate::wiring::inspect::PersistedState;
+use crate::wiring::shutdown::REMOVAL_TIMEOUT;
 use peer_model::engine::EngineInfo;
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId};
@@ -254,7 +256,7 @@ impl SingleNode {
     }
 
     /// Commits changes of ordered records, which no request has validated.
-    fn commit(&mut self, changes: crate::cluster::Changes) {
+    fn commit(&mut self, changes: crate::state::cluster::Changes) {
         let now = self.now();
         append_entry(&mut self.core, changes, now);
         self.handle(Event::Wake);
@@ -326,7 +328,7 @@ impl SingleNode {
 }
 
 /// Makes a leader append changes that no request has validated.
-fn append_entry(core: &mut Core, changes: crate::cluster::Changes, now: Now) {
+fn append_entry(core: &mut Core, changes: crate::state::cluster::Changes, now: Now) {
     let cluster = &mut core.cluster;
     let term = cluster.lease.held_term(now.mono).unwrap();
     let stamp = entries::next_stamp(term, cluster, now);

@@ -2,7 +2,7 @@
 
 use super::{ME, SPEC, SingleNode, set_voters};
 use crate::Core;
-use crate::io::{
+use crate::state::io::{
     Boot, Effect, Event, Fingerprint, QueueError, Reply, Request, RequestError, RequestId,
     RequestOptions, Ticket,
 };

@@ -2,7 +2,7 @@
 
 use super::cluster::{SEC, id};
 use super::*;
-use crate::io::WarningCode;
+use crate::state::io::WarningCode;
 use peer_model::command_log::LogMessage;
 use peer_model::trust::Role::{Full, Worker};
 

@@ -2,7 +2,7 @@
 
 use super::conditions::texts;
 use super::*;
-use crate::services::rollback::roll_back_automatically;
+use crate::features::services::rollback::roll_back_automatically;
 use peer_model::canary::{Canary, CanaryPhase};
 use peer_model::services::Rejection;
 use peer_orchestrator::RollbackRequest;
@@ -73,8 +73,9 @@ impl Web {
 
         let changes = roll_back_automatically(request, cluster, now).unwrap();
         let term = cluster.lease.held_term(now.mono).unwrap();
-        let stamp = crate::entries::next_stamp(term, cluster, now);
-        let entry = crate::entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+        let stamp = crate::state::entries::next_stamp(term, cluster, now);
+        let entry =
+            crate::state::entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
         cluster.log.append(entry, now.mono);
         self.node.advance(Duration::from_millis(100));
     }

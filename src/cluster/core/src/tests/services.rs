@@ -223,7 +223,8 @@ fn scaled_canary_release_keeps_stable_revision_for_rollback_and_backup() {
         node.core.cluster.store.service(id).unwrap().previous,
         Some(stable)
     );
-    let backup = crate::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
+    let backup =
+        crate::features::cluster_backup::capture(&node.core.cluster, node.now().wall).unwrap();
     assert_eq!(backup.services[0].service.current, stable);
     node.request(Request::RollbackService {
         id,
@@ -245,7 +246,7 @@ fn backup_without_current_revision_names_the_service() {
     let current = node.core.cluster.store.service(id).unwrap().current;
     node.commit(vec![(Key::Revision(id, current), None)]);
 
-    let Err(error) = crate::cluster_backup::capture(&node.core.cluster, now.wall) else {
+    let Err(error) = crate::features::cluster_backup::capture(&node.core.cluster, now.wall) else {
         panic!("a backup must not lack a service's current revision");
     };
     assert!(error.to_string().contains("service web"), "{error}");
@@ -473,7 +474,7 @@ fn refused_update_keeps_the_credentials() {
     node.request(update(changed, "loser")).unwrap_err();
 
     let keyring = node.core.query().keyring();
-    let context = crate::trust::sealing::auth_context(id);
+    let context = crate::features::trust::sealing::auth_context(id);
     let mut stored = BTreeSet::new();
     for view in node.core.query().revisions(id) {
         let sealed = view.revision.registry_auth.as_ref().unwrap();
@@ -517,7 +518,7 @@ fn new_credentials_alone_create_no_revision() {
         node.core
             .query()
             .keyring()
-            .open(&crate::trust::sealing::auth_context(id), sealed)
+            .open(&crate::features::trust::sealing::auth_context(id), sealed)
             .unwrap(),
         b"new"
     );

@@ -9,8 +9,8 @@ mod restarts;
 mod rollbacks;
 
 use super::*;
-use crate::io::StackError;
-use crate::stacks::draft::Draft;
+use crate::features::stacks::draft::Draft;
+use crate::state::io::StackError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{ReleaseState, ReleaseStatus};

@@ -3,8 +3,8 @@
 use super::cluster::{SEC, id};
 use super::conditions::{drain, texts};
 use super::*;
-use crate::io::{StandbyError, VolumeChange};
-use crate::view::{RequestedStorage, StandbyView};
+use crate::features::view::{RequestedStorage, StandbyView};
+use crate::state::io::{StandbyError, VolumeChange};
 use peer_model::problem::{NodeProblem, Subject};
 use peer_model::trust::Role::{self, Full, Worker};
 use peer_model::volumes::standby::{

@@ -1,7 +1,7 @@
 //! Tests of the cluster's minimum protocol version.
 
 use super::*;
-use crate::io::Candidate;
+use crate::state::io::Candidate;
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::envelope::{RawKey, RawValue};
 

@@ -1,7 +1,7 @@
 //! Tests of the nodes that hold private keys, and of the keys in backups.
 
 use super::*;
-use crate::https::key_holders;
+use crate::features::https::key_holders;
 use peer_model::https::{CertificateId, TLS_LABEL, TlsError, UnsealedExternalAccount};
 
 fn set_label(node: usize, value: &str) -> Request {

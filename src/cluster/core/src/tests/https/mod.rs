@@ -8,7 +8,7 @@ mod selection;
 
 use super::cluster::{SEC, id};
 use super::*;
-use crate::view::{CertificateState, CertificateStatus};
+use crate::features::view::{CertificateState, CertificateStatus};
 use peer_model::https::host::HostName;
 use peer_model::https::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, AcmeSettingsChange, CertificateChain,

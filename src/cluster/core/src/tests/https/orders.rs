@@ -94,7 +94,8 @@ fn attempt_without_result_fails_after_timeout() {
     let (cluster, job) = Cluster::with_order(&[Full]);
     let late = cluster.now().wall + JOB_TIMEOUT;
 
-    let plan = crate::https::planner::plan(&cluster.cores[0].cluster, job.ticket.term, late);
+    let plan =
+        crate::features::https::planner::plan(&cluster.cores[0].cluster, job.ticket.term, late);
 
     assert_eq!(plan.jobs, []);
     let [(_, Some(Value::CertificateOrder(order)))] = plan.changes.as_slice() else {

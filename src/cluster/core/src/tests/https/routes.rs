@@ -1,9 +1,9 @@
 //! Tests of HTTP routes and of the settings of the edge.
 
-use crate::io::EdgeError;
+use crate::features::view::{RouteConflict, RouteView};
+use crate::state::io::EdgeError;
 use crate::tests::conditions::texts;
 use crate::tests::*;
-use crate::view::{RouteConflict, RouteView};
 use peer_api_types::VerdictState;
 use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::spec::TlsMode;

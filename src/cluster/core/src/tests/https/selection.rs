@@ -11,7 +11,7 @@ fn cluster_without_routes_creates_no_account_and_sets_no_timer() {
 
     let core = &cluster.cores[0];
     let term = core.cluster.lease.held_term(cluster.mono).unwrap();
-    let plan = crate::https::planner::plan(&core.cluster, term, cluster.now().wall);
+    let plan = crate::features::https::planner::plan(&core.cluster, term, cluster.now().wall);
     assert_eq!(plan.wake_at, None);
     assert_eq!(core.certificates.deadline(), None);
     assert_eq!(cluster.jobs(), []);

@@ -139,7 +139,7 @@ fn external_volume_outlasts_the_data_of_its_removed_stack() {
 
 #[test]
 fn move_does_not_turn_an_outdated_volume_into_a_copy() {
-    use crate::io::VolumeChange;
+    use crate::state::io::VolumeChange;
     use peer_model::volumes::HoldPurpose;
 
     let mut fixture = Fixture::new();

@@ -236,7 +236,7 @@ fn volume_counts_as_a_copy_only_if_it_was_filled_after_the_stop() {
         let node = fixture.cluster.cores[0].cluster.me();
         let request = Request::UpdateVolumes {
             volumes: vec![(name.to_owned(), None)],
-            change: crate::io::VolumeChange::Bind(node),
+            change: crate::state::io::VolumeChange::Bind(node),
         };
         fixture.cluster.request(0, request).unwrap();
         fixture.run(1);
