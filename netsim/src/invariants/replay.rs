@@ -141,6 +141,7 @@ impl Replay {
                 stamp,
                 tombstone,
                 value,
+                ..
             } => self.check_record(node, key, *stamp, *tombstone, value.as_deref()),
             // The deletion of an ordered record leaves nothing behind.
             TraceEvent::RecordPurged { key } if key.is_ordered() => None,

@@ -195,6 +195,7 @@ fn record(key: Key, stamp: Stamp, value: Option<Value>) -> TraceEvent {
         stamp,
         tombstone: value.is_none(),
         value: value.map(Box::new),
+        task_reason: None,
     }
 }
 
@@ -217,6 +218,7 @@ fn task(number: u128, slot: u32) -> Task {
         run: None,
         message: String::new(),
         addresses: Default::default(),
+        reason: Default::default(),
     }
 }
 
@@ -227,6 +229,7 @@ fn stopped(task: &Task) -> Task {
 fn stopped_for(reason: &str, task: &Task) -> Task {
     Task {
         desired: DesiredState::Shutdown,
+        reason: peer_model::wire::old_texts::task_reason(reason),
         message: reason.to_owned(),
         ..task.clone()
     }
@@ -539,6 +542,7 @@ fn scaled_down_slot_may_stop_all_its_tasks() {
             .running(&new, 12)
             .task(&stopped(&old), 13);
         let new = Task {
+            reason: peer_model::wire::old_texts::task_reason(message),
             message: message.to_owned(),
             desired: DesiredState::Remove,
             ..new
@@ -569,6 +573,7 @@ fn new_task_of_paused_revision_violates_u3() {
             total: 2,
             failed: BTreeSet::new(),
             canary: None,
+            reason: Default::default(),
         };
         builder.write_on_all_nodes(
             Key::Rollout(service()),

@@ -12,22 +12,9 @@ use peer_model::invariants::rollout_moves_forward;
 use peer_model::record::{RevisionId, Stamp};
 use peer_model::services::rollout::Rollout;
 use peer_model::spec::{self, Order, ServiceSpec, UpdateConfig};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task};
-use peer_model::volumes::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The leader's stop reasons that keep the slot, but do not use the disruption budget.
-const NON_REPLACEMENT_REASONS: &[&str] = &[
-    "its node is down",
-    "another task has its slot",
-    VOLUME_STOP_REASON,
-];
-
-/// The leader's stop reasons that mean that the slot itself is no longer desired.
-const SLOT_REMOVED_REASONS: &[&str] = &["scaled down", "service removed", "canary release ended"];
-
-/// The leader's stop reason for a task on a drained node.
-const DRAIN_REASON: &str = "node is drained";
 
 /// Checks U3: the rollout `new`, written at `stamp`, must be a valid successor of an earlier
 /// version.
@@ -66,15 +53,23 @@ pub fn is_replaced(task: &Task) -> bool {
         return false;
     }
 
-    !NON_REPLACEMENT_REASONS.contains(&task.message.as_str())
+    // These stops keep the slot, but do not use the disruption budget.
+    !matches!(
+        task.reason,
+        TaskReason::NodeDown | TaskReason::SlotTaken | TaskReason::VolumeUnavailable
+    )
 }
 
 /// Returns whether this task is stopped because its slot is removed. That includes a stable slot in
 /// whose place a promoted canary slot stays.
 fn loses_slot(task: &Task) -> bool {
     let yields_to_canary =
-        task.desired == DesiredState::Remove && task.message == "replaced by update";
-    yields_to_canary || SLOT_REMOVED_REASONS.contains(&task.message.as_str())
+        task.desired == DesiredState::Remove && task.reason == TaskReason::Updated;
+    yields_to_canary
+        || matches!(
+            task.reason,
+            TaskReason::SlotRemoved | TaskReason::ServiceRemoved
+        )
 }
 
 /// The most permissive update policy among all revisions of a service.
@@ -152,7 +147,7 @@ impl DisruptionBudgets {
             return false;
         };
 
-        task.message == DRAIN_REASON && policy.drains_start_first && !policy.start_first
+        task.reason == TaskReason::Drained && policy.drains_start_first && !policy.start_first
     }
 
     /// Records that the last serving task of a slot is stopped for replacement, and checks U1, U2
@@ -171,7 +166,7 @@ impl DisruptionBudgets {
         }
 
         let mut violations = Vec::new();
-        let is_drain = task.message == DRAIN_REASON;
+        let is_drain = task.reason == TaskReason::Drained;
         if policy.start_first || (is_drain && policy.drains_start_first) {
             let text = format!(
                 "{:?} was stopped although it is the last serving task of {:?}: {}",
@@ -210,7 +205,7 @@ impl DisruptionBudgets {
             return None;
         }
 
-        let invariant = if task.message == DRAIN_REASON {
+        let invariant = if task.reason == TaskReason::Drained {
             "D2"
         } else {
             "U1"

@@ -16,6 +16,7 @@ mod data_dir;
 mod deletion;
 mod https;
 mod messages;
+mod reasons;
 mod records;
 mod schema;
 mod stacks;

@@ -246,10 +246,11 @@ fn rollout() -> Rollout {
         total: 3_004,
         failed: [TASK, OTHER_TASK].into(),
         canary: None,
+        reason: Default::default(),
     }
 }
 
-fn service_samples() -> Vec<(Key, Value)> {
+pub fn service_samples() -> Vec<(Key, Value)> {
     let service = Service {
         id: SERVICE,
         name: "web".into(),
@@ -433,7 +434,7 @@ fn run_samples() -> Vec<(Key, Value)> {
     vec![(Key::JobRuns(SERVICE, JOB), Value::JobRuns(Box::new(runs)))]
 }
 
-fn task_samples() -> Vec<(Key, Value)> {
+pub fn task_samples() -> Vec<(Key, Value)> {
     let task = Task {
         id: TASK,
         service: SERVICE,
@@ -451,6 +452,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         message: "replaced".into(),
         addresses: [(NETWORK, ip(50))].into(),
         run: Some(4_006),
+        reason: Default::default(),
     };
 
     let status = TaskStatus {
@@ -471,6 +473,7 @@ fn task_samples() -> Vec<(Key, Value)> {
             error: "no such image".into(),
             exit_code: Some(125),
             container_id: Some("first".into()),
+            end_reason: Default::default(),
         }],
         retry_at: Some(wall(54)),
         will_not_restart: true,
@@ -482,6 +485,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         is_paused: true,
         has_lost_process: false,
         anonymous_volumes: Vec::new(),
+        end_reason: Default::default(),
     };
 
     vec![
@@ -703,6 +707,9 @@ fn every_record_kind_matches_golden_bytes() {
             &record(Key::Rollout(SERVICE), Some(with_canary)),
         );
 
+        for (name, record) in super::reasons::extended_records(&samples) {
+            golden.value(name, &record);
+        }
         for (name, record) in super::standby::extended_records(&samples) {
             golden.value(name, &record);
         }

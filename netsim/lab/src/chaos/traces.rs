@@ -67,7 +67,7 @@ impl TraceReader {
 }
 
 fn parse_line(line: &[u8]) -> Option<TraceEntry> {
-    match serde_json::from_slice(line) {
+    match TraceEntry::from_json(line) {
         Ok(entry) => Some(entry),
         // SIGKILL truncated an entry, and the next generation appended its first entry to the same
         // line.
@@ -81,7 +81,7 @@ fn parse_after_truncation(line: &[u8]) -> Option<TraceEntry> {
     let start = line
         .windows(ENTRY_PREFIX.len())
         .rposition(|window| window == ENTRY_PREFIX)?;
-    serde_json::from_slice(&line[start..]).ok()
+    TraceEntry::from_json(&line[start..]).ok()
 }
 
 #[cfg(test)]

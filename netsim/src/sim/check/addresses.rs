@@ -15,6 +15,7 @@ use peer_model::networks::{Addresses, Ipv4Net, NetworkSpec, Subnet};
 use peer_model::record::{Key, Record, Value};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::{EndpointMode, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -121,10 +122,10 @@ impl AddressChecker {
 pub fn check_decisions(ctx: &mut Context, n: usize, core: &Core, new_records: &[&Record]) {
     for record in new_records {
         match &record.value {
-            Some(Value::Task(task)) if task.message.contains("has no free address") => {
+            Some(Value::Task(task)) if matches!(task.reason, TaskReason::NoAddress(_)) => {
                 ctx.coverage.hit("a task was waiting for an address");
             }
-            Some(Value::Task(task)) if task.message.contains("is no longer available") => {
+            Some(Value::Task(task)) if task.reason == TaskReason::AddressLost => {
                 ctx.coverage
                     .hit("a task was replaced because it lost its address");
             }

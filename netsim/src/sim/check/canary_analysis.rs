@@ -14,7 +14,7 @@ use peer_core::Core;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase, CanaryReport, Verdict};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Record, RevisionId, Value};
-use peer_model::services::rollout::{HELD_FOR_TRAFFIC, Rollout};
+use peer_model::services::rollout::Rollout;
 use std::collections::BTreeMap;
 
 /// C7 applies once each group has had this many requests in one step.
@@ -184,13 +184,13 @@ impl AnalysisChecker {
                 }
             });
 
-        if rollout.message.contains(HELD_FOR_TRAFFIC) {
+        if rollout.is_held_for_traffic() {
             ctx.coverage.hit("a canary step waited for more requests");
         }
 
         let was_fault_free = release.started_at >= ctx.disturbed_until;
         let is_rejection = canary.outcome == Some(CanaryOutcome::RolledBack)
-            && rollout.message.starts_with("update rolled back: ");
+            && rollout.rejection_reason().is_some();
         let has_reason = release.is_bad || rollout.message.contains("could not be placed");
         if is_rejection && was_fault_free && !has_reason {
             ctx.report_violation("C8", || {

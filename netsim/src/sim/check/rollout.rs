@@ -9,6 +9,7 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::probes;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ impl BudgetChecker {
                 task.slot, task.message
             )
         });
-        if task.message == "another task has its slot" {
+        if task.reason == TaskReason::SlotTaken {
             ctx.coverage.hit("a duplicate task in a slot was stopped");
         }
 

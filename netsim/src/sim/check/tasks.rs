@@ -34,8 +34,8 @@ use peer_model::nodes::{Availability, Liveness};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
 use peer_model::services::rollout::Rollout;
 use peer_model::spec;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task};
-use peer_model::volumes::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// P7 is checked once per this many events in which the leader wrote a task.
@@ -343,7 +343,7 @@ fn is_of_removed_service(node: &Node, container: &Container, other: &Container) 
 
     let core = node.core.as_ref();
     core.and_then(|core| core.inspect().store().task(other.plan.task))
-        .is_some_and(|task| task.message == "service removed")
+        .is_some_and(|task| task.reason == TaskReason::ServiceRemoved)
 }
 
 /// Returns whether two containers belong to different tasks of one slot.
@@ -484,7 +484,7 @@ fn resumes_on(core: &Core, task: &Task, node: NodeId) -> bool {
         .store()
         .tasks()
         .filter(|old| old.service == task.service && old.slot == task.slot)
-        .any(|old| old.node == Some(node) && old.message == VOLUME_STOP_REASON)
+        .any(|old| old.node == Some(node) && old.reason == TaskReason::VolumeUnavailable)
 }
 
 /// Checks that a node meets a task's constraints, and has capacity and free host ports for it.

@@ -859,6 +859,7 @@ impl Engine {
             error: String::new(),
             at: host.clock.now(ctx.now).wall,
             was_signalled: false,
+            is_out_of_memory: false,
         };
         container.accepts_at = u64::MAX;
         container.killed = cause == ExitCause::Fault;

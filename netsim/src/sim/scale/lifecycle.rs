@@ -420,6 +420,7 @@ impl Cluster {
                     error: String::new(),
                     at: clock_at(self.now).wall,
                     was_signalled: false,
+                    is_out_of_memory: false,
                 };
                 self.set_state(n, &name, state);
             }

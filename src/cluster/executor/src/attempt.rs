@@ -8,6 +8,7 @@
 use super::container::TrackedContainer;
 use super::probe_schedule::ProbeSchedule;
 use super::route_wait::RouteWait;
+use crate::status::AttemptError;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(super) struct AttemptState {
     /// The process that the kernel has reported as exited.
     pub exited_pid: Option<i64>,
     /// The reason for the task's eviction, while the attempt is being stopped for it.
-    pub eviction: Option<String>,
+    pub eviction: Option<AttemptError>,
     /// The interruption that ended the attempt. `None` if the attempt has not ended, or has ended
     /// for another reason.
     interruption: Option<Interruption>,

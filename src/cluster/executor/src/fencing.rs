@@ -13,8 +13,10 @@ use super::attempt::Origin;
 use super::op_tracker::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
+use crate::status::AttemptError;
 use peer_model::ids::TaskId;
-use peer_model::tasks::{DesiredState, ERROR_LOST_LEADER_CONTACT, TaskPhase};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::{DesiredState, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::PermitRequest;
 use std::collections::BTreeMap;
@@ -215,7 +217,8 @@ impl TaskMachine {
         }
 
         let secs = self.disconnect_timeout().unwrap_or_default().as_secs();
-        let error = format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s");
+        let text = format!("stopped itself: no contact with the leader for {secs} s");
+        let error = AttemptError::new(EndReason::LostLeader, text);
         self.end_attempt(TaskPhase::Failed, &error, ctx);
         self.attempt.record_fenced();
     }

@@ -14,6 +14,7 @@ use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_model::masking::Masker;
 use peer_model::spec::PublishedPort;
+use peer_model::tasks::EndReason;
 use peer_model::tasks::TaskPhase;
 use std::collections::BTreeSet;
 
@@ -21,6 +22,25 @@ use std::collections::BTreeSet;
 const MAX_ANONYMOUS_VOLUMES: usize = 32;
 /// The length of the longest path of such a volume.
 const MAX_VOLUME_PATH_BYTES: usize = 512;
+
+/// Why an attempt has ended. The default is that of a success or a requested stop.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AttemptError {
+    pub reason: EndReason,
+    pub text: String,
+}
+
+impl AttemptError {
+    pub fn new(reason: EndReason, text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { reason, text }
+    }
+
+    /// Returns an error that programs do not distinguish from others.
+    pub fn other(text: impl Into<String>) -> Self {
+        Self::new(EndReason::Other, text)
+    }
+}
 
 impl TaskMachine {
     /// Advances the status to `phase`. Does nothing if the attempt has already reached it.
@@ -36,7 +56,7 @@ impl TaskMachine {
     pub(super) fn set_terminal_phase(
         &mut self,
         phase: TaskPhase,
-        error: &str,
+        error: &AttemptError,
         ctx: &TaskContext<'_>,
     ) {
         let message = match phase {
@@ -48,7 +68,8 @@ impl TaskMachine {
 
         if self.status.phase < phase {
             self.advance_phase(phase, message, ctx);
-            self.status.error = truncate(error);
+            self.status.end_reason = error.reason;
+            self.status.error = truncate(&error.text);
         }
     }
 

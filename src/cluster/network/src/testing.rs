@@ -33,5 +33,6 @@ pub fn task(number: u128) -> Task {
         run: None,
         message: String::new(),
         addresses: Addresses::new(),
+        reason: Default::default(),
     }
 }

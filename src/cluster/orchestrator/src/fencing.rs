@@ -286,6 +286,7 @@ mod tests {
             run: None,
             message: String::new(),
             addresses: Default::default(),
+            reason: Default::default(),
         }
     }
 

@@ -6,6 +6,7 @@
 //! once a majority of the voters has it, so that every later leader does too.
 
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
+use peer_model::ids::ObjectId;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::jobs::{JobRuns, PreStartRun, PreStartState};
@@ -88,7 +89,7 @@ pub struct ReconcileInput<'a> {
     /// Returns whether a previous leader wrote the task's record. If such a task has no node, that
     /// leader may have assigned one in a write that this node has not received.
     pub is_inherited: Box<dyn Fn(TaskId) -> bool + 'a>,
-    /// Returns why a new task with this spec cannot get its addresses, if that is known.
+    /// Returns a network on which a new task with this spec cannot get an address, and the reason.
     pub address_shortage: AddressShortage<'a>,
     /// Returns the result of the traffic analysis for a service's active canary release.
     pub assess_canary: Assessor<'a>,
@@ -99,7 +100,7 @@ pub struct ReconcileInput<'a> {
 }
 
 /// The type of [`ReconcileInput::address_shortage`].
-pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<String> + 'a>;
+pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<(ObjectId, String)> + 'a>;
 
 /// The type of [`ReconcileInput::assess_canary`].
 pub type Assessor<'a> = Box<dyn Fn(ServiceId, &Canary) -> Assessment + 'a>;

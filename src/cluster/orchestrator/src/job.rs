@@ -34,6 +34,7 @@ use peer_model::ids::TaskId;
 use peer_model::probes;
 use peer_model::services::JobSlot;
 use peer_model::spec::{Mode, ONE_OFF_SLOT, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,7 +165,7 @@ impl ServiceReconciler<'_> {
             } else {
                 DesiredState::Remove
             };
-            self.advance_desired_state(id, desired, "the job was updated");
+            self.advance_desired_state(id, desired, TaskReason::Other, "the job was updated");
         }
     }
 
@@ -179,7 +180,7 @@ impl ServiceReconciler<'_> {
         });
 
         for id in to_evict {
-            self.shut_down(id, "node is drained");
+            self.shut_down_for(id, TaskReason::Drained, "node is drained");
         }
     }
 
@@ -231,7 +232,7 @@ impl ServiceReconciler<'_> {
         for state in self.job_slot_states(soft_state).into_values() {
             let keep_count = if state.completed { 0 } else { 1 };
             for id in state.active.into_iter().skip(keep_count) {
-                self.shut_down(id, "another task has its slot");
+                self.shut_down_for(id, TaskReason::SlotTaken, "another task has its slot");
             }
         }
     }

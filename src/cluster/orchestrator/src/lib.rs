@@ -136,6 +136,7 @@ use peer_model::services::progress::Progress;
 use peer_model::services::rebalance::{Moves, Rebalance};
 use peer_model::services::rollout::{Rollout, RolloutState};
 use peer_model::spec::ServiceSpec;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volumes::VolumeBinding;
@@ -495,16 +496,27 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Lets a prepared task start.
     fn start(&mut self, id: TaskId) {
-        self.advance_desired_state(id, DesiredState::Running, "");
+        self.advance_desired_state(id, DesiredState::Running, TaskReason::Other, "");
     }
 
     /// Sets the task's desired state to `Shutdown`, unless it is already stopping.
-    fn shut_down(&mut self, id: TaskId, reason: &str) {
-        self.advance_desired_state(id, DesiredState::Shutdown, reason);
+    fn shut_down(&mut self, id: TaskId, message: &str) {
+        self.shut_down_for(id, TaskReason::Other, message);
+    }
+
+    /// Like [`Self::shut_down`], for a reason that programs distinguish.
+    fn shut_down_for(&mut self, id: TaskId, reason: TaskReason, message: &str) {
+        self.advance_desired_state(id, DesiredState::Shutdown, reason, message);
     }
 
     /// Advances a task's desired state and records the reason. Never moves the state backward.
-    fn advance_desired_state(&mut self, id: TaskId, desired: DesiredState, reason: &str) {
+    fn advance_desired_state(
+        &mut self,
+        id: TaskId,
+        desired: DesiredState,
+        reason: TaskReason,
+        message: &str,
+    ) {
         let Some(task) = self.tasks.get(id) else {
             return;
         };
@@ -516,7 +528,8 @@ impl<'a> ServiceReconciler<'a> {
         self.tasks.put(Task {
             desired,
             updated: self.now.wall,
-            message: reason.to_owned(),
+            reason,
+            message: message.to_owned(),
             ..task.clone()
         });
     }

@@ -19,6 +19,7 @@ use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task};
 use peer_model::volumes::{VolumeBinding, unbound_waiting_reason};
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, UnsuitableNode};
@@ -66,11 +67,15 @@ impl ServiceReconciler<'_> {
         let node = match self.find_node(task, spec) {
             Ok(node) => node,
             Err(error) => {
+                let shortage = (self.input.address_shortage)(spec);
+                task.reason =
+                    shortage.map_or(TaskReason::Other, |(id, _)| TaskReason::NoAddress(id));
                 task.message = error.to_string();
                 return;
             }
         };
         task.node = Some(node);
+        task.reason = TaskReason::Other;
         task.message.clear();
 
         // A task that waits for its predecessor on the same node must not evict running tasks. Its
@@ -98,7 +103,7 @@ impl ServiceReconciler<'_> {
     ///    stays on its slot's previous node, if possible.
     /// 6. The scheduler selects the best node.
     fn find_node(&self, task: &Task, spec: &ServiceSpec) -> Result<NodeId, PlacementError> {
-        if let Some(reason) = (self.input.address_shortage)(spec) {
+        if let Some((_, reason)) = (self.input.address_shortage)(spec) {
             if self.is_rollout_active() {
                 probes::hit("a task stayed unplaced during a rollout for lack of an address");
             }

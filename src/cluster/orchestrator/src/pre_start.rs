@@ -20,13 +20,11 @@ use super::rollout_status::UPDATING;
 use peer_model::jobs::{PreStartState, unknown_hook_remedy};
 use peer_model::record::RevisionId;
 use peer_model::services::progress::RolloutVerdict;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{FailureAction, ONE_OFF_SLOT, ServiceSpec};
 use peer_model::tasks::Slot;
 use std::collections::BTreeSet;
-
-/// The start of the message of a rollout whose hook has not finished.
-const WAITING: &str = "waiting for ";
 
 impl ServiceReconciler<'_> {
     /// Returns whether the target revision must not run, because its hook has not succeeded.
@@ -68,12 +66,13 @@ impl ServiceReconciler<'_> {
         }
 
         match self.pre_start.clone() {
-            // The hook has just passed, so the message still names it.
-            PreStartState::Passed if rollout.message.starts_with(WAITING) => {
-                UPDATING.clone_into(&mut rollout.message);
+            PreStartState::Passed if rollout.reason == RolloutReason::AwaitsHook => {
+                rollout.set_status(RolloutReason::Other, UPDATING);
             }
             PreStartState::Passed => {}
-            PreStartState::Running(step) => rollout.message = format!("{WAITING}{step}"),
+            PreStartState::Running(step) => {
+                rollout.set_status(RolloutReason::AwaitsHook, format!("waiting for {step}"));
+            }
             PreStartState::Failed(cause) => {
                 let action = match spec.update.failure_action {
                     FailureAction::Rollback => FailureAction::Rollback,
@@ -95,7 +94,7 @@ impl ServiceReconciler<'_> {
         if self.active_canary().is_some() {
             self.fail_canary(cause);
         } else {
-            self.apply_failure_action(action, &format!("({cause})"));
+            self.apply_failure_action(action, &format!("({cause})"), None);
         }
     }
 

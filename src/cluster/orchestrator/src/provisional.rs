@@ -21,6 +21,7 @@ use peer_model::nodes::Liveness;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -76,6 +77,7 @@ pub fn provisional_tasks(
                 message: String::new(),
                 addresses: Addresses::new(),
                 run: None,
+                reason: TaskReason::Other,
             });
         }
     }

@@ -15,6 +15,7 @@ use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::ids::NodeId;
 use peer_model::nodes::Availability;
 use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{Slot, Task};
 use peer_model::volumes::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
@@ -46,6 +47,14 @@ pub(super) enum ReplacementCause {
 }
 
 impl ReplacementCause {
+    pub(super) fn reason(&self) -> TaskReason {
+        match self {
+            ReplacementCause::Updated => TaskReason::Updated,
+            ReplacementCause::Drained => TaskReason::Drained,
+            _ => TaskReason::Other,
+        }
+    }
+
     pub(super) fn message(&self) -> String {
         match self {
             ReplacementCause::Updated => "replaced by update".to_owned(),

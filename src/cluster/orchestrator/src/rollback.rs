@@ -16,8 +16,10 @@ use super::ServiceReconciler;
 use super::soft_state::SoftState;
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::ServiceId;
+use peer_model::ids::TaskId;
 use peer_model::record::RevisionId;
 use peer_model::services::Rejection;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::services::rollout::{Rollout, RolloutState};
 use std::collections::BTreeSet;
 
@@ -98,17 +100,20 @@ impl ServiceReconciler<'_> {
     /// Requests the rollback of the current update to `target`. If the caller has refused that,
     /// pauses the update instead.
     ///
-    /// `reason` ends the message. `canary_outcome` is set if a canary release is in its steps.
+    /// `reason` ends the message. `failed_task` is set if one task is the cause, and `canary_outcome`
+    /// if a canary release is in its steps.
     pub(super) fn roll_back(
         &mut self,
         target: RevisionId,
         reason: &str,
+        failed_task: Option<TaskId>,
         canary_outcome: Option<CanaryOutcome>,
     ) {
         let Some(rollout) = &mut self.rollout else {
             return;
         };
 
+        rollout.reason = failed_task.map_or(RolloutReason::Other, RolloutReason::TaskFailed);
         if let Some(refusal) = &self.rollback_refusal {
             // The reason of a canary release, such as "the canary was aborted", needs a colon
             // before it. Any other reason, such as "due to failure ...", continues the sentence.
@@ -123,10 +128,15 @@ impl ServiceReconciler<'_> {
         // These changes are never written, because the plan gets only the request. They keep the
         // rest of this reconciliation from continuing the update.
         rollout.state = RolloutState::RollbackStarted;
-        rollout.message = match canary_outcome {
-            Some(_) => Rollout::rejection_message(reason),
-            None => format!("update rolled back {reason}"),
-        };
+        if canary_outcome.is_some() {
+            let rejected = RolloutReason::CanaryRejected {
+                cause: reason.to_owned(),
+                task: failed_task,
+            };
+            rollout.set_status(rejected, format!("update rolled back: {reason}"));
+        } else {
+            rollout.message = format!("update rolled back {reason}");
+        }
 
         let rollout = rollout.clone();
         self.rollback_request = Some(RollbackRequest {
@@ -136,6 +146,7 @@ impl ServiceReconciler<'_> {
                 revision: self.service.current,
                 cause: self.failure_cause(&rollout),
                 message: rollout.message,
+                reason: rollout.reason,
                 pre_start: self.service.pre_start,
                 canary_outcome,
             },
@@ -171,6 +182,7 @@ impl ServiceReconciler<'_> {
             started: update.map_or(self.now.wall, |update| update.started),
             completed: None,
             message: rejection.message.clone(),
+            reason: rejection.reason.clone(),
             total: u32::try_from(to_replace.count()).unwrap_or(u32::MAX),
             failed: BTreeSet::new(),
             canary,

@@ -31,6 +31,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::networks::Addresses;
 use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 
 /// Maximum number of passes over the slots per reconciliation. One pass may stop the old task and
@@ -108,6 +109,7 @@ impl ServiceReconciler<'_> {
             if let Some(cause) = self.eviction_cause(spec, task) {
                 evicted.push(Task {
                     is_evicted: true,
+                    reason: cause.reason(),
                     message: cause.message(),
                     ..task.clone()
                 });
@@ -212,6 +214,7 @@ impl ServiceReconciler<'_> {
             message: String::new(),
             addresses: Addresses::new(),
             run: self.active_run.map(|run| run.number),
+            reason: TaskReason::Other,
         };
         // `claims` are the task's uses of volumes. The fallback applies to a start-first successor
         // that fits only in place of its failing predecessor.

@@ -19,6 +19,7 @@ use peer_model::canary::CanaryPhase;
 use peer_model::record::RevisionId;
 use peer_model::services::rollout::Rollout;
 use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task};
 pub(super) use roles::SlotTasks;
 use std::collections::BTreeSet;
@@ -91,25 +92,27 @@ impl ServiceReconciler<'_> {
                 DesiredState::Remove
             };
 
-            let reason = self.slot_removal_reason(task);
-            self.advance_desired_state(id, desired, reason);
+            let (reason, message) = self.slot_removal_reason(task);
+            self.advance_desired_state(id, desired, reason, message);
         }
     }
 
-    /// Returns the message for a task whose slot is no longer desired.
-    fn slot_removal_reason(&self, task: &Task) -> &'static str {
+    /// Returns the reason and the message for a task whose slot is no longer desired.
+    fn slot_removal_reason(&self, task: &Task) -> (TaskReason, &'static str) {
         let was_just_promoted = self.rollout.as_ref().is_some_and(has_promoted_canary)
             && !self.stored_rollout.is_some_and(has_promoted_canary);
 
         match task.slot {
             Slot::Replica(_) if self.is_canary_slot(task.slot) && self.is_outdated(task) => {
-                "canary release ended"
+                (TaskReason::SlotRemoved, "canary release ended")
             }
-            Slot::Replica(_) if self.lends_volumes() => "a one-off task needs its volume",
-            Slot::Replica(_) if was_just_promoted => "replaced by update",
-            Slot::Replica(_) => "scaled down",
-            Slot::Node(node) if self.is_drained(node) => "node is drained",
-            Slot::Node(_) => "node is no longer eligible",
+            Slot::Replica(_) if self.lends_volumes() => {
+                (TaskReason::Other, "a one-off task needs its volume")
+            }
+            Slot::Replica(_) if was_just_promoted => (TaskReason::Updated, "replaced by update"),
+            Slot::Replica(_) => (TaskReason::SlotRemoved, "scaled down"),
+            Slot::Node(node) if self.is_drained(node) => (TaskReason::Drained, "node is drained"),
+            Slot::Node(_) => (TaskReason::Other, "node is no longer eligible"),
         }
     }
 

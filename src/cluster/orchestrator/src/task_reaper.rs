@@ -10,6 +10,7 @@ use super::worklist::Scope;
 use super::{Change, Plan, PlanContext, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::probes;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, WallTime};
 use peer_scheduler::NodeInfo;
@@ -222,6 +223,7 @@ pub(super) fn reap_orphans(
             plan.changes.push(Change::PutTask(Task {
                 desired: DesiredState::Remove,
                 updated: now.wall,
+                reason: TaskReason::ServiceRemoved,
                 message: "service removed".to_owned(),
                 ..task.clone()
             }));

@@ -181,6 +181,7 @@ fn record_failed_attempt(status: &mut TaskStatus) {
         phase,
         since,
         error,
+        end_reason: status.end_reason,
         exit_code: Some(1),
         container_id: None,
     });

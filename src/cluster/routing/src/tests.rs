@@ -614,6 +614,7 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         run: None,
         message: String::new(),
         addresses: Default::default(),
+        reason: Default::default(),
     };
     let running = TaskStatus {
         phase: TaskPhase::Running,

@@ -243,6 +243,7 @@ pub fn rollout(view: &ServiceView, state: RolloutState) -> Rollout {
         total: 2,
         failed: BTreeSet::new(),
         canary: None,
+        reason: Default::default(),
     }
 }
 
@@ -295,6 +296,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             run: None,
             message: String::new(),
             addresses: Default::default(),
+            reason: Default::default(),
         },
         index: Hlc::new(NOW, 2),
         status: Some(status),

@@ -151,6 +151,7 @@ mod tests {
             run: None,
             message: String::new(),
             addresses: Default::default(),
+            reason: Default::default(),
         };
         let placed = Task {
             node: Some(NodeId::from_u128(2)),
@@ -197,6 +198,7 @@ mod tests {
             total: 3,
             failed: failed(ids),
             canary: None,
+            reason: Default::default(),
         };
         let allowed = |old, old_failed: &[u128], new, new_failed: &[u128]| {
             rollout_moves_forward(&rollout(old, old_failed), &rollout(new, new_failed))

@@ -7,13 +7,11 @@
 //! There is one difference. A node restarts a crashed task without the leader, and each of those
 //! containers is an *attempt* of the same task. Statuses are ordered by attempt, then by phase.
 
+mod reasons;
 mod status;
 
-pub use status::{
-    ERROR_LOST_LEADER_CONTACT, ERROR_MACHINE_SHUTDOWN, ERROR_OUT_OF_MEMORY,
-    ERROR_PROCESS_OUT_OF_MEMORY, ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus,
-    is_crash, is_outage,
-};
+pub use reasons::{EndReason, TaskReason};
+pub use status::{ERROR_PROCESS_OUT_OF_MEMORY, PastAttempt, TaskPhase, TaskStatus};
 
 use crate::canary::CanaryPhase;
 use crate::ids::{NodeId, ServiceId, TaskId};
@@ -105,6 +103,9 @@ pub struct Task {
     pub is_evicted: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
+    /// The same for programs. The record's [envelope](crate::wire::envelope) appends it.
+    #[serde(skip)]
+    pub reason: TaskReason,
     /// The task's address on each of its networks, and on the ingress network if its service
     /// publishes ports. Empty unless the task's node takes part in the cluster network. Only the
     /// ingress address can change after the task is assigned.

@@ -162,6 +162,7 @@ fn add_attempts(status: &mut TaskStatus, count: u32, phase: TaskPhase, error: &s
             error: error.to_owned(),
             exit_code: None,
             container_id: None,
+            end_reason: Default::default(),
         });
     }
     status.attempt = count;

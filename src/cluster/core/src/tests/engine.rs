@@ -54,6 +54,7 @@ impl Engine {
                     error: String::new(),
                     at: WallTime(0),
                     was_signalled: false,
+                    is_out_of_memory: false,
                 };
             }
         }
@@ -94,6 +95,7 @@ impl Engine {
                     error: String::new(),
                     at: WallTime(0),
                     was_signalled: false,
+                    is_out_of_memory: false,
                 };
             }
             EngineOp::Remove { name } => {

@@ -288,6 +288,7 @@ impl SingleNode {
             total,
             failed,
             canary,
+            reason: Default::default(),
         };
         let now = self.now();
         let term = self.core.cluster.lease.held_term(self.mono).unwrap();

@@ -68,6 +68,7 @@ impl Web {
                 cause: String::new(),
                 pre_start: None,
                 canary_outcome: None,
+                reason: Default::default(),
             },
         };
 

@@ -17,7 +17,9 @@ use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::services::Revision;
+use peer_model::tasks::TaskReason;
 use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::wire::old_texts;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,6 +75,9 @@ pub enum TraceEvent {
         tombstone: bool,
         /// The value, or `None` if it is deleted or confidential.
         value: Option<Box<Value>>,
+        /// The reason of a task, which the JSON of `value` lacks. An earlier release has none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        task_reason: Option<TaskReason>,
     },
     /// A record was dropped from the store without leaving a tombstone. That is how the command log
     /// deletes a record.
@@ -127,6 +132,27 @@ pub struct TraceRecorder {
 }
 
 impl TraceEntry {
+    /// Decodes one line of a trace.
+    ///
+    /// # Errors
+    /// Fails if the line is no entry.
+    pub fn from_json(line: &[u8]) -> serde_json::Result<Self> {
+        let mut entry: Self = serde_json::from_slice(line)?;
+
+        for event in &mut entry.events {
+            if let TraceEvent::Record {
+                value: Some(value),
+                task_reason,
+                ..
+            } = event
+                && let Value::Task(task) = &mut **value
+            {
+                task.reason = task_reason.unwrap_or_else(|| old_texts::task_reason(&task.message));
+            }
+        }
+        Ok(entry)
+    }
+
     fn new(events: Vec<TraceEvent>, now: Now) -> Self {
         Self {
             at: now.mono.0,
@@ -304,6 +330,10 @@ fn redacted_record(record: &Record) -> TraceEvent {
     };
 
     TraceEvent::Record {
+        task_reason: match &value {
+            Some(Value::Task(task)) => Some(task.reason),
+            _ => None,
+        },
         key: record.key.clone(),
         stamp: record.stamp,
         tombstone: record.value.is_none(),

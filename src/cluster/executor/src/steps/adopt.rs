@@ -16,7 +16,8 @@ use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
-use peer_model::tasks::{TaskPhase, TaskStatus, is_outage};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::{TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::time::Duration;
 
@@ -159,7 +160,8 @@ impl TaskMachine {
     }
 
     fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) {
-        self.attempt.record_end(is_outage(&self.status.error));
+        self.attempt
+            .record_end(self.status.end_reason == EndReason::Outage);
 
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {

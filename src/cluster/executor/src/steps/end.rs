@@ -6,10 +6,12 @@
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};
+use crate::status::AttemptError;
 use peer_model::engine::{ContainerState, Health};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::RestartCondition;
-use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::{DesiredState, TaskPhase};
 
 impl TaskMachine {
     /// Ends the attempt and returns `true` if its container has exited, even successfully, or is
@@ -19,24 +21,29 @@ impl TaskMachine {
             Some(ContainerState::Exited {
                 code,
                 error,
+                is_out_of_memory,
                 was_signalled,
                 ..
             }) => {
                 let error = self.without_sealed_values(error);
-                let failure = self.exit_failure(*code, &error, *was_signalled);
+                let error = match is_out_of_memory {
+                    true => AttemptError::new(EndReason::OutOfMemory, error),
+                    false => AttemptError::other(error),
+                };
+                let failure = self.exit_failure(*code, error, *was_signalled);
                 self.handle_exit(*code, failure, ctx);
             }
             Some(ContainerState::Running {
                 health: Health::Unhealthy,
             }) => {
-                let error = self.unhealthy_error(ctx);
+                let error = AttemptError::new(EndReason::Unhealthy, self.unhealthy_error(ctx));
                 self.end_attempt(TaskPhase::Failed, &error, ctx);
             }
             Some(ContainerState::Running {
                 health: Health::Disconnected,
             }) => {
-                let reason = "the container was disconnected from its network";
-                self.end_attempt(TaskPhase::Failed, reason, ctx);
+                let error = AttemptError::other("the container was disconnected from its network");
+                self.end_attempt(TaskPhase::Failed, &error, ctx);
             }
             _ => return false,
         }
@@ -70,51 +77,58 @@ impl TaskMachine {
     }
 
     /// Ends the attempt after its container has exited. Without a `failure`, it is complete.
-    fn handle_exit(&mut self, code: i64, failure: Option<String>, ctx: &mut TaskContext<'_>) {
+    fn handle_exit(&mut self, code: i64, failure: Option<AttemptError>, ctx: &mut TaskContext<'_>) {
         self.attempt.container.record_exited();
         self.record_container(ctx);
         self.status.exit_code = Some(code);
 
         match failure {
             Some(failure) => self.end_attempt(TaskPhase::Failed, &failure, ctx),
-            None => self.end_attempt(TaskPhase::Complete, "", ctx),
+            None => self.end_attempt(TaskPhase::Complete, &AttemptError::default(), ctx),
         }
     }
 
     /// Describes why an exit counts as a failure, or returns `None` if it is a success. `error` is
     /// the engine's reason, if any.
-    fn exit_failure(&self, code: i64, error: &str, was_signalled: bool) -> Option<String> {
+    fn exit_failure(
+        &self,
+        code: i64,
+        error: AttemptError,
+        was_signalled: bool,
+    ) -> Option<AttemptError> {
         if code == 0 {
             return self.failure_despite_success_code(was_signalled);
         }
 
         // If the engine reports a reason, such as out of memory, the container itself failed.
-        let failure = if !error.is_empty() {
-            format!("task: non-zero exit ({code}): {error}")
+        let AttemptError { reason, text } = error;
+        let failure = if !text.is_empty() {
+            AttemptError::new(reason, format!("task: non-zero exit ({code}): {text}"))
         } else if self.had_outage {
-            format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})")
+            outage(&format!(" (exit code {code})"))
         } else {
-            format!("task: non-zero exit ({code})")
+            AttemptError::other(format!("task: non-zero exit ({code})"))
         };
         Some(failure)
     }
 
     /// Describes why the exit code 0 does not mean that the task has done its work. Many programs
     /// exit with 0 when they are stopped. A failure makes the policy `on-failure` restart them.
-    fn failure_despite_success_code(&self, was_signalled: bool) -> Option<String> {
+    fn failure_despite_success_code(&self, was_signalled: bool) -> Option<AttemptError> {
         let spec = self.spec();
 
         // An engine or machine that shuts down stops its containers. For a job, an outage alone is
         // too little evidence, because a completed job would run twice.
         let is_job = spec.as_ref().is_some_and(|spec| spec.mode.is_job());
         if self.had_outage && (was_signalled || !is_job) {
-            return Some(ERROR_STOPPED_WHILE_OFFLINE.to_owned());
+            return Some(outage(""));
         }
 
         // A task that restarts after every exit has the same phase as in Swarm.
         let always_restarts =
             spec.is_some_and(|spec| spec.task.restart.condition == RestartCondition::Any);
-        (was_signalled && !always_restarts).then(|| "task: stopped by a signal".to_owned())
+        (was_signalled && !always_restarts)
+            .then(|| AttemptError::other("task: stopped by a signal"))
     }
 
     /// Ends the attempt because the engine no longer has the container that it started.
@@ -122,9 +136,9 @@ impl TaskMachine {
         // After a power cut, the engine may have forgotten its newest containers. That says nothing
         // about the image, so it must not pause a rollout.
         let error = if self.had_outage {
-            format!("{ERROR_STOPPED_WHILE_OFFLINE} (container is gone)")
+            outage(" (container is gone)")
         } else {
-            "container is gone".to_owned()
+            AttemptError::other("container is gone")
         };
 
         self.end_attempt(TaskPhase::Failed, &error, ctx);
@@ -132,8 +146,8 @@ impl TaskMachine {
 
     /// Ends an attempt whose container could not be started, with the phase `Rejected`.
     pub(crate) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
-        let reason = self.without_sealed_values(reason);
-        self.end_attempt(TaskPhase::Rejected, &reason, ctx);
+        let error = AttemptError::other(self.without_sealed_values(reason));
+        self.end_attempt(TaskPhase::Rejected, &error, ctx);
     }
 
     /// Rejects the attempt and returns `true` if an engine operation has failed too often in a row.
@@ -147,7 +161,12 @@ impl TaskMachine {
     }
 
     /// Ends the attempt. If its container is still running, the next step stops it.
-    pub(crate) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
+    pub(crate) fn end_attempt(
+        &mut self,
+        phase: TaskPhase,
+        error: &AttemptError,
+        ctx: &TaskContext<'_>,
+    ) {
         self.ops.abandon_pull_or_probe();
         self.set_terminal_phase(phase, error, ctx);
 
@@ -218,4 +237,11 @@ impl TaskMachine {
             _ => false,
         }
     }
+}
+
+/// Returns the error of an attempt that ended while the engine or the agent was not running, most
+/// likely because the machine went down.
+fn outage(detail: &str) -> AttemptError {
+    let text = format!("container stopped while the engine or the agent was away{detail}");
+    AttemptError::new(EndReason::Outage, text)
 }

@@ -10,7 +10,7 @@ use crate::state_machine::{Step, TaskMachine};
 use crate::{TaskContext, has_exited};
 use peer_model::limits::MAX_PAST_ATTEMPTS;
 use peer_model::spec::RestartPolicy;
-use peer_model::tasks::{PastAttempt, TaskPhase, TaskStatus};
+use peer_model::tasks::{TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 
 impl TaskMachine {
@@ -147,17 +147,9 @@ impl TaskMachine {
         let old = std::mem::replace(&mut self.status, new);
 
         // A status that is still `Assigned` describes no attempt.
+        let ended = (old.phase > TaskPhase::Assigned).then(|| old.current_attempt());
         let mut past_attempts = old.past_attempts;
-        if old.phase > TaskPhase::Assigned {
-            past_attempts.push(PastAttempt {
-                attempt: old.attempt,
-                phase: old.phase,
-                since: old.since,
-                error: old.error,
-                exit_code: old.exit_code,
-                container_id: old.container_id,
-            });
-        }
+        past_attempts.extend(ended);
 
         let excess = past_attempts.len().saturating_sub(MAX_PAST_ATTEMPTS);
         past_attempts.drain(..excess);

@@ -6,17 +6,18 @@
 //!
 //! An *eviction* stops a task without a change of its desired state: either the leader has marked
 //! the task as evicted, or the machine is shutting down. An *attempt* is one run of the task's
-//! container. `attempt.eviction` holds the reason for an eviction as text, and `is_outage` is true
-//! if that reason is the machine's shutdown.
+//! container.
 
 use crate::op_tracker::OpKind;
 use crate::state_machine::{Flow, Step, TaskMachine};
+use crate::status::AttemptError;
 use crate::{Output, TaskContainers, TaskContext};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
-use peer_model::tasks::{ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::TaskPhase;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ impl TaskMachine {
 
     /// Returns the reason for the task's eviction, if its attempt has yet to be stopped. A machine
     /// that shuts down evicts all running attempts, but their tasks may restart later.
-    pub(crate) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
+    pub(crate) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<AttemptError> {
         let task = &self.assignment.as_ref()?.task;
         let has_started = match self.step {
             Step::Start => self.attempt.container.may_have_started(),
@@ -70,9 +71,9 @@ impl TaskMachine {
             _ => false,
         };
         let reason = if task.is_evicted && self.step.is_before_stopping() {
-            task.message.as_str()
+            AttemptError::other(&task.message)
         } else if ctx.is_shutting_down && has_started {
-            ERROR_MACHINE_SHUTDOWN
+            AttemptError::new(EndReason::Outage, "stopped because the machine shut down")
         } else {
             return None;
         };
@@ -83,14 +84,15 @@ impl TaskMachine {
             return None;
         }
 
-        Some(reason.to_owned())
+        Some(reason)
     }
 
     /// Returns whether the container has exited by itself, while the machine's shutdown was about
     /// to stop it. It then keeps its own result, so that a completed job does not run again.
     pub(crate) fn has_exited_before_stop_signal(&self, ctx: &TaskContext<'_>) -> bool {
         let awaits_signal = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. });
-        if !awaits_signal || !self.attempt.eviction.as_deref().is_some_and(is_outage) {
+        let eviction = self.attempt.eviction.as_ref();
+        if !awaits_signal || eviction.is_none_or(|it| it.reason != EndReason::Outage) {
             return false;
         }
 
@@ -241,16 +243,16 @@ impl TaskMachine {
         match self.attempt.eviction.take() {
             // The machine's shutdown began this stop, but the leader has since requested a stop too
             // (`should_stop`). The task therefore ends as an ordinary shutdown.
-            Some(reason) if is_outage(&reason) && self.should_stop() => {
-                self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
+            Some(error) if error.reason == EndReason::Outage && self.should_stop() => {
+                self.set_terminal_phase(TaskPhase::Shutdown, &AttemptError::default(), ctx);
             }
             // An evicted task is reported as failed. If it were reported as shut down, the leader
             // would replace it.
-            Some(reason) => {
-                self.attempt.record_end(is_outage(&reason));
-                self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);
+            Some(error) => {
+                self.attempt.record_end(error.reason == EndReason::Outage);
+                self.set_terminal_phase(TaskPhase::Failed, &error, ctx);
             }
-            None => self.set_terminal_phase(TaskPhase::Shutdown, "", ctx),
+            None => self.set_terminal_phase(TaskPhase::Shutdown, &AttemptError::default(), ctx),
         }
 
         self.record_exit_code(ctx);

@@ -4,7 +4,6 @@
 
 use super::*;
 use TaskPhase::*;
-use peer_model::tasks::ERROR_STOPPED_WHILE_OFFLINE;
 
 /// Times in milliseconds that fall within the pull, create, start, probe and running steps.
 const STEPS_MS: [u64; 6] = [10, 25, 35, 45, 60, 1_000];
@@ -121,7 +120,7 @@ fn exit_during_outage_is_reported_as_outage() {
     assert_eq!((status.attempt, status.phase), (1, Running));
     assert_eq!(
         status.past_attempts[0].error,
-        format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code 255)")
+        "container stopped while the engine or the agent was away (exit code 255)"
     );
     assert_eq!(status.crash_count(), 0);
     harness

@@ -225,6 +225,7 @@ impl FakeEngine {
                         error: String::new(),
                         at: WallTime(0),
                         was_signalled: false,
+                        is_out_of_memory: false,
                     };
                 }
             }
@@ -296,6 +297,7 @@ impl FakeEngine {
                 error: String::new(),
                 at: WallTime(0),
                 was_signalled: false,
+                is_out_of_memory: false,
             },
             None => ContainerState::Running { health },
         };
@@ -311,6 +313,7 @@ impl FakeEngine {
                 error: String::new(),
                 at: WallTime(0),
                 was_signalled: false,
+                is_out_of_memory: false,
             };
         }
         self.send_listing(now);
@@ -323,6 +326,7 @@ impl FakeEngine {
             error: String::new(),
             at: WallTime(0),
             was_signalled: true,
+            is_out_of_memory: false,
         };
         self.send_listing(now);
     }

@@ -207,6 +207,7 @@ fn phase_after_exit_without_agent(delay: Duration) -> TaskPhase {
         error: String::new(),
         at: harness.now().wall_at(granted_at + delay),
         was_signalled: false,
+        is_out_of_memory: false,
     };
     harness.mono = granted_at + secs(60);
     harness.restart_agent();

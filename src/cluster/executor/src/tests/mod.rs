@@ -103,6 +103,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             run: None,
             message: String::new(),
             addresses: Default::default(),
+            reason: Default::default(),
         },
         service_name: spec.name.clone(),
         ingress: spec.ports.iter().any(|p| p.mode == PublishMode::Ingress),

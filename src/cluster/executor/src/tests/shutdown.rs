@@ -427,7 +427,7 @@ fn machine_shutdown_stops_task_after_deregistration_and_next_agent_restarts_it()
     harness.run(secs(60));
     assert_eq!(
         harness.status(1).error,
-        peer_model::tasks::ERROR_MACHINE_SHUTDOWN
+        "stopped because the machine shut down"
     );
     assert!(harness.executor.tasks_to_stop().is_empty());
 

@@ -11,6 +11,7 @@ use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::networks::Addresses;
 use peer_model::tasks::Task;
+use peer_model::tasks::TaskReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -82,6 +83,7 @@ impl AllocatorRun<'_> {
     fn unassign(&mut self, task: &mut Task, network: ObjectId) {
         let reason = self.pending_reason(network);
         task.node = None;
+        task.reason = TaskReason::NoAddress(network);
         task.message = reason.clone();
         self.allocator.shortages.insert(network, reason);
     }

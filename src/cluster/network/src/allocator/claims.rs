@@ -10,6 +10,7 @@ use super::{AllocatorInput, AllocatorRun, PlannedTask, ServiceNeeds};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::networks::{Addresses, VirtualIps};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Task};
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;
@@ -179,6 +180,7 @@ impl AllocatorRun<'_> {
         let name = name.map_or_else(|| network.to_string(), String::clone);
         task.desired = DesiredState::Shutdown;
         task.updated = now;
+        task.reason = TaskReason::AddressLost;
         task.message = format!("address {address} is no longer available on network {name}");
     }
 

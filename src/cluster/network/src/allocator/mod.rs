@@ -261,7 +261,7 @@ impl Allocator {
 }
 
 /// Returns the message of a task that waits for a free address in `subnet`.
-pub fn shortage_reason(subnet: &Subnet) -> String {
+fn shortage_reason(subnet: &Subnet) -> String {
     let Subnet { name, range, .. } = subnet;
     format!("network {name} has no free address in {range}: use a larger subnet, or fewer tasks")
 }

@@ -8,6 +8,7 @@ use crate::progress::shorten_error;
 use crate::rollout_status::start_timeout;
 use crate::soft_state::SoftState;
 use peer_model::canary::{Canary, CanaryOutcome};
+use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::{CanaryPolicy, ServiceSpec};
 use peer_model::tasks::{Task, TaskStatus};
@@ -18,6 +19,18 @@ pub(super) struct CanaryFailure {
     outcome: CanaryOutcome,
     /// The text for the rollout's message.
     reason: String,
+    /// The task that the text names.
+    task: Option<TaskId>,
+}
+
+impl CanaryFailure {
+    fn new(reason: String, task: Option<TaskId>) -> Self {
+        Self {
+            outcome: CanaryOutcome::RolledBack,
+            reason,
+            task,
+        }
+    }
 }
 
 impl ServiceReconciler<'_> {
@@ -35,22 +48,18 @@ impl ServiceReconciler<'_> {
             return Some(CanaryFailure {
                 outcome: CanaryOutcome::Aborted,
                 reason: "the canary was aborted".to_owned(),
+                task: None,
             });
         }
 
         let assessment = (self.input.assess_canary)(self.service.id, canary);
         // The analysis compares the canary tasks' traffic with that of the stable tasks. Its
         // verdict counts only if the policy enables it.
-        let reason = if assessment.verdict.is_worse() && policy.analysis.is_some() {
-            assessment.summary
-        } else {
-            self.first_canary_failure(canary, spec, soft_state)?
-        };
+        if assessment.verdict.is_worse() && policy.analysis.is_some() {
+            return Some(CanaryFailure::new(assessment.summary, None));
+        }
 
-        Some(CanaryFailure {
-            outcome: CanaryOutcome::RolledBack,
-            reason,
-        })
+        self.first_canary_failure(canary, spec, soft_state)
     }
 
     /// Describes a failure of one of the release's tasks, if there is any.
@@ -59,7 +68,7 @@ impl ServiceReconciler<'_> {
         canary: &Canary,
         spec: &ServiceSpec,
         soft_state: &SoftState,
-    ) -> Option<String> {
+    ) -> Option<CanaryFailure> {
         let canary_tasks: Vec<Task> = self
             .tasks
             .live()
@@ -69,7 +78,8 @@ impl ServiceReconciler<'_> {
 
         for task in &canary_tasks {
             if let Some(failure) = self.canary_task_failure(task, spec, soft_state) {
-                return Some(failure);
+                let placed = task.node.map(|_| task.id);
+                return Some(CanaryFailure::new(failure, placed));
             }
         }
 
@@ -82,7 +92,7 @@ impl ServiceReconciler<'_> {
         &mut self,
         canary_tasks: &[Task],
         soft_state: &SoftState,
-    ) -> Option<String> {
+    ) -> Option<CanaryFailure> {
         for task in canary_tasks {
             let Some(port) = self.missing_canary_port(task) else {
                 continue;
@@ -94,7 +104,8 @@ impl ServiceReconciler<'_> {
             let has_waited = self.tasks.status(task.id)?.open_ports.is_some();
             if has_waited || self.is_port_wait_over(task, soft_state) {
                 let id = task.id;
-                return Some(format!("port {port} did not open in canary task {id}"));
+                let reason = format!("port {port} did not open in canary task {id}");
+                return Some(CanaryFailure::new(reason, Some(id)));
             }
         }
 
@@ -176,10 +187,7 @@ impl ServiceReconciler<'_> {
 
     /// Rolls the active release back because of a failure outside of its tasks.
     pub(crate) fn fail_canary(&mut self, reason: String) {
-        self.reject_canary(&CanaryFailure {
-            outcome: CanaryOutcome::RolledBack,
-            reason,
-        });
+        self.reject_canary(&CanaryFailure::new(reason, None));
     }
 
     /// Stops the traffic to the canary tasks and requests the automatic rollback.
@@ -195,7 +203,12 @@ impl ServiceReconciler<'_> {
         if let Some(stable) = rollout.from
             && !is_injected(Bug::AbortedCanarySpreads)
         {
-            self.roll_back(stable, &rejection.reason, Some(rejection.outcome));
+            self.roll_back(
+                stable,
+                &rejection.reason,
+                rejection.task,
+                Some(rejection.outcome),
+            );
         }
     }
 }
@@ -207,6 +220,5 @@ fn describe_crash(task: &Task, status: &TaskStatus) -> String {
         None => "or early termination".to_owned(),
     };
 
-    // The id must come last. See `Rollout::failed_task`.
     format!("failure {cause} of canary task {}", task.id)
 }

@@ -10,7 +10,7 @@ use crate::slot_index::Mark;
 use crate::soft_state::SoftState;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase};
 use peer_model::nodes::Liveness;
-use peer_model::services::rollout::HELD_FOR_TRAFFIC;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::spec::{CanaryPolicy, CanaryStep, ServiceSpec};
 use peer_model::tasks::Slot;
 use peer_model::time::MonoTime;
@@ -24,6 +24,8 @@ const MIN_INHERITED_STEP: Duration = Duration::from_secs(5);
 enum StepProgress {
     /// The step continues. The text describes its status for the rollout's message.
     InProgress(String),
+    /// Like `InProgress`, for a step that only lacks traffic.
+    HeldForTraffic(String),
     Ended,
 }
 
@@ -51,20 +53,26 @@ impl ServiceReconciler<'_> {
             };
             let is_last_step = usize::from(canary.step) + 1 == step_count;
 
-            match self.advance_step(&canary, step, spec, policy, soft_state) {
-                StepProgress::InProgress(status) => {
-                    if let Some(rollout) = &mut self.rollout {
-                        let number = canary.step + 1;
-                        rollout.message = format!("canary step {number} of {step_count}: {status}");
-                    }
-                    return;
-                }
+            let (reason, status) = match self.advance_step(&canary, step, spec, policy, soft_state)
+            {
+                StepProgress::InProgress(status) => (RolloutReason::Other, status),
+                StepProgress::HeldForTraffic(status) => (RolloutReason::HeldForTraffic, status),
                 StepProgress::Ended if is_last_step => {
                     self.promote_canary();
                     return;
                 }
-                StepProgress::Ended => self.begin_step(canary.step + 1),
+                StepProgress::Ended => {
+                    self.begin_step(canary.step + 1);
+                    continue;
+                }
+            };
+
+            if let Some(rollout) = &mut self.rollout {
+                let number = canary.step + 1;
+                let message = format!("canary step {number} of {step_count}: {status}");
+                rollout.set_status(reason, message);
             }
+            return;
         }
     }
 
@@ -146,8 +154,10 @@ impl ServiceReconciler<'_> {
         let assessment = (self.input.assess_canary)(self.service.id, canary);
         if needs_traffic && !assessment.has_enough_traffic {
             let name = &self.service.name;
-            let status = format!("{share}; {HELD_FOR_TRAFFIC}, or `peer service promote {name}`");
-            return StepProgress::InProgress(status);
+            let status = format!(
+                "{share}; held until it has had enough requests, or `peer service promote {name}`"
+            );
+            return StepProgress::HeldForTraffic(status);
         }
 
         StepProgress::Ended
@@ -235,7 +245,7 @@ impl ServiceReconciler<'_> {
             return;
         };
         rollout.total = u32::try_from(replicas).unwrap_or(u32::MAX);
-        rollout.message = "canary promoted; update in progress".to_owned();
+        rollout.set_status(RolloutReason::Other, "canary promoted; update in progress");
 
         if let Some(canary) = &mut rollout.canary {
             canary.phase = CanaryPhase::Promoted;

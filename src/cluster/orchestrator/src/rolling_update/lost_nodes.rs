@@ -10,6 +10,7 @@ use crate::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::RESTART_GRACE;
 use peer_model::probes;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::MonoTime;
 
@@ -100,7 +101,7 @@ impl ServiceReconciler<'_> {
         // Replacements are rate limited, and suspended briefly after many nodes failed at once.
         let limiter = &mut soft_state.reschedule_limiter;
         match limiter.take_token(self.input.records, self.now.mono) {
-            Ok(()) => self.shut_down(id, "its node is down"),
+            Ok(()) => self.shut_down_for(id, TaskReason::NodeDown, "its node is down"),
             Err(retry_at) => self.wake_at(slot, retry_at),
         }
     }

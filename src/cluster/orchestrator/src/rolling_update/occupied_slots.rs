@@ -15,6 +15,7 @@ use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::probes;
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use std::time::Duration;
 
@@ -58,7 +59,7 @@ impl ServiceReconciler<'_> {
         // serving, because it may serve first.
         for &id in &tasks.surplus {
             if self.is_serving(&current) || self.is_superseded(&self.tasks[id]) {
-                self.shut_down(id, "another task has its slot");
+                self.shut_down_for(id, TaskReason::SlotTaken, "another task has its slot");
             }
         }
 
@@ -172,8 +173,10 @@ impl ServiceReconciler<'_> {
             *remaining_budget -= 1;
         }
 
-        let reason = cause.map_or("replaced".to_owned(), |cause| cause.message());
-        self.shut_down(current.id, &reason);
+        match cause {
+            Some(cause) => self.shut_down_for(current.id, cause.reason(), &cause.message()),
+            None => self.shut_down(current.id, "replaced"),
+        }
 
         // Stop counting the task against the others on its node. If that node is overcommitted,
         // they may fit now, and then need not leave too.

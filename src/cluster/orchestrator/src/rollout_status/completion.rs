@@ -11,6 +11,7 @@ use crate::slots::SlotTasks;
 use crate::soft_state::SoftState;
 use peer_model::nodes::Availability;
 use peer_model::probes;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::services::rollout::RolloutState;
 use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{Slot, Task};
@@ -82,9 +83,8 @@ impl ServiceReconciler<'_> {
         rollout.completed = Some(self.now.wall);
 
         // The rollback of a canary release is over in a moment, so its reason stays in the message.
-        // Only the message of such a rollback has a rejection reason.
         if rollout.rejection_reason().is_none() {
-            rollout.message = message.to_owned();
+            rollout.set_status(RolloutReason::Other, message);
         }
 
         let failed = self.index.count(Mark::RolloutFailed);

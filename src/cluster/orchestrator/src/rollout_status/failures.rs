@@ -16,6 +16,7 @@ use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
 use peer_model::probes;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::services::rollout::{Rollout, RolloutState};
 use peer_model::spec::{FailureAction, Order, ServiceSpec, UpdateConfig};
 use peer_model::tasks::{Task, TaskPhase};
@@ -66,7 +67,7 @@ impl ServiceReconciler<'_> {
         let failure_ratio = rollout.failed.len() as f64 / f64::from(rollout.total.max(1));
         if failure_ratio > config.max_failure_ratio {
             let reason = self.failure_reason(&self.tasks[failed_task]);
-            self.apply_failure_action(config.failure_action, &reason);
+            self.apply_failure_action(config.failure_action, &reason, Some(failed_task));
         }
     }
 
@@ -91,35 +92,39 @@ impl ServiceReconciler<'_> {
     }
 
     /// Pauses the rollout or rolls it back, after a failure. `reason` ends the message.
-    pub(crate) fn apply_failure_action(&mut self, action: FailureAction, reason: &str) {
+    pub(crate) fn apply_failure_action(
+        &mut self,
+        action: FailureAction,
+        reason: &str,
+        failed_task: Option<TaskId>,
+    ) {
         let Some(rollout) = &mut self.rollout else {
             return;
         };
 
         // `None` if there is no revision to return to. The action `Rollback` then pauses instead.
         let target = rollout.from.filter(|from| self.specs.contains_key(from));
+        let failure = failed_task.map_or(RolloutReason::Other, RolloutReason::TaskFailed);
 
         match action {
             FailureAction::Continue => {}
             // A failed rollback is never rolled back. It stays paused.
             FailureAction::Pause | FailureAction::Rollback if rollout.state.is_rollback() => {
                 rollout.state = RolloutState::RollbackPaused;
-                rollout.message = format!("rollback paused {reason}");
+                rollout.set_status(failure, format!("rollback paused {reason}"));
             }
             FailureAction::Rollback if let Some(target) = target => {
                 // `None`: this rollback ends no canary release.
-                self.roll_back(target, reason, None)
+                self.roll_back(target, reason, failed_task, None)
             }
             FailureAction::Pause | FailureAction::Rollback => {
                 rollout.state = RolloutState::Paused;
-                rollout.message = format!("update paused {reason}");
+                rollout.set_status(failure, format!("update paused {reason}"));
             }
         }
     }
 
     /// Returns the end of the message of a rollout that `task` has failed.
-    ///
-    /// The id must come last, because [`Rollout::failed_task`] parses it from the message.
     fn failure_reason(&self, task: &Task) -> String {
         let id = task.id;
         if task.node.is_some() {
@@ -158,6 +163,7 @@ impl ServiceReconciler<'_> {
             // A checked invariant forbids a rollout to change its `from`. The check identifies a
             // rollout by `to` and `started`, so this must be a new rollout.
             started: self.now.wall.max(WallTime(old.started.0 + 1)),
+            reason: RolloutReason::Other,
             message: "update paused: it failed, and the previous revision is no longer available"
                 .to_owned(),
             failed: BTreeSet::new(),

@@ -11,13 +11,11 @@ use super::UPDATING;
 use crate::ServiceReconciler;
 use crate::soft_state::SoftState;
 use peer_model::record::RevisionId;
+use peer_model::services::rollout::RolloutReason;
 use peer_model::services::rollout::{Rollout, RolloutState};
 use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{Slot, Task};
 use std::collections::BTreeSet;
-
-/// The message of a rollback that an operator has requested. An automatic one states its reason.
-const MANUAL_ROLLBACK: &str = "manually requested rollback";
 
 impl ServiceReconciler<'_> {
     /// Starts a rollout if a live task does not match the current revision's spec or placement
@@ -79,23 +77,24 @@ impl ServiceReconciler<'_> {
             self.monitor_again(to_monitor, soft_state);
         }
 
-        let (state, message) = if is_manual_rollback {
-            (RolloutState::RollbackStarted, MANUAL_ROLLBACK)
-        } else {
-            (RolloutState::Updating, UPDATING)
-        };
-        self.rollout = Some(Rollout {
+        let rollout = self.rollout.insert(Rollout {
             service: self.service.id,
             from,
             to: self.service.current,
-            state,
+            state: RolloutState::Updating,
             started: self.now.wall,
             completed: None,
-            message: message.to_owned(),
+            message: UPDATING.to_owned(),
+            reason: RolloutReason::Other,
             total: u32::try_from(slots.len()).unwrap_or(u32::MAX),
             failed: BTreeSet::new(),
             canary,
         });
+
+        if is_manual_rollback {
+            rollout.state = RolloutState::RollbackStarted;
+            rollout.set_status(RolloutReason::ManualRollback, "manually requested rollback");
+        }
     }
 
     /// Returns the previous rollout's tasks that must still be monitored, if the current revision
@@ -250,9 +249,10 @@ impl ServiceReconciler<'_> {
 
         match stored.state {
             RolloutState::Completed | RolloutState::RollbackCompleted => None,
-            // The operator has rejected the revision that a manual rollback started from. The
-            // record has no flag for a manual rollback, so the message identifies it.
-            RolloutState::RollbackStarted if stored.message == MANUAL_ROLLBACK => Some(stored.to),
+            // The operator has rejected the revision that a manual rollback started from.
+            RolloutState::RollbackStarted if stored.reason == RolloutReason::ManualRollback => {
+                Some(stored.to)
+            }
             // This includes a paused manual rollback. Its `to` has failed, so it is not good.
             _ => stored.from,
         }

@@ -11,7 +11,8 @@ use peer_model::ids::NodeId;
 use peer_model::jobs::{Run, RunOutcome, RunResult, StartGrant};
 use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::spec::ServiceSpec;
-use peer_model::tasks::{Slot, TaskPhase, TaskStatus, is_outage};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::{Slot, TaskPhase, TaskStatus};
 use peer_model::units::format_duration;
 use std::time::Duration;
 
@@ -209,5 +210,5 @@ impl ServiceReconciler<'_> {
 /// Returns whether a task ended with its engine or its machine. A process that failed by itself
 /// while only the agent was away has an exit code that no signal produces.
 fn was_interrupted(status: &TaskStatus) -> bool {
-    is_outage(&status.error) && !matches!(status.exit_code, Some(1..=128))
+    status.end_reason == EndReason::Outage && !matches!(status.exit_code, Some(1..=128))
 }

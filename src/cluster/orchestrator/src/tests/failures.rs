@@ -1,7 +1,7 @@
 //! Tests of task failures and node loss: rescheduling, and the effect on rollouts.
 
 use super::*;
-use peer_model::tasks::{ERROR_LOST_LEADER_CONTACT, ERROR_STOPPED_WHILE_OFFLINE};
+use peer_model::tasks::EndReason;
 
 #[test]
 fn mass_failure_delays_rescheduling_once_across_leaders() {
@@ -322,10 +322,10 @@ fn node_failure_penalty_expires() {
 /// then placed all six replicas on the only node that had kept power.
 #[test]
 fn outage_does_not_count_as_failure_on_node() {
-    for (error, expect_even_spread) in [
-        (ERROR_STOPPED_WHILE_OFFLINE, true),
-        (ERROR_LOST_LEADER_CONTACT, true),
-        ("task: non-zero exit (1)", false),
+    for (reason, expect_even_spread) in [
+        (EndReason::Outage, true),
+        (EndReason::LostLeader, true),
+        (EndReason::Other, false),
     ] {
         let mut harness = Harness::running(
             3,
@@ -335,7 +335,7 @@ fn outage_does_not_count_as_failure_on_node() {
             },
         );
         for status in harness.status.values_mut().filter(|s| s.node != id(1)) {
-            status.error = error.to_owned();
+            status.end_reason = reason;
             record_failed_attempt(status);
         }
         harness.deploy(&Deployment {
@@ -360,7 +360,7 @@ fn outage_does_not_count_as_failure_on_node() {
         assert_eq!(
             spread == [2, 2, 2],
             expect_even_spread,
-            "{spread:?} after {error}"
+            "{spread:?} after {reason:?}"
         );
     }
 }

@@ -3,7 +3,6 @@
 use super::*;
 use peer_model::nodes::EngineState;
 use peer_model::spec::{FailureAction, Order, RestartCondition};
-use peer_model::tasks::ERROR_STOPPED_WHILE_OFFLINE;
 use serde_json::Value;
 
 const UPDATE_DELAY: Duration = Duration::from_secs(10);
@@ -668,7 +667,7 @@ fn reboot_during_monitor_period_does_not_pause_update() {
     let task = first_serving_task(&mut harness, revision);
 
     harness.fail_task(task);
-    harness.status.get_mut(&task).unwrap().error = ERROR_STOPPED_WHILE_OFFLINE.to_owned();
+    harness.status.get_mut(&task).unwrap().end_reason = peer_model::tasks::EndReason::Outage;
     harness.run_ticks(1);
     restart(&mut harness, task);
 

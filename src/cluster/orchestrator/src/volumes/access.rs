@@ -19,8 +19,9 @@ use crate::soft_state::SoftState;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::VolumeClaim;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{DesiredState, Task};
-use peer_model::volumes::{UNSELECTED_NODE, VOLUME_STOP_REASON};
+use peer_model::volumes::UNSELECTED_NODE;
 
 impl ServiceReconciler<'_> {
     /// Stops the tasks that may not use their volumes on their node.
@@ -29,7 +30,8 @@ impl ServiceReconciler<'_> {
             .tasks
             .live_ids_where(|task| self.must_stop_for_volumes(task))
         {
-            self.shut_down(id, VOLUME_STOP_REASON);
+            let message = "stopped because its volume is copied or released";
+            self.shut_down_for(id, TaskReason::VolumeUnavailable, message);
         }
     }
 

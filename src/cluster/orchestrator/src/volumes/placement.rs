@@ -11,10 +11,10 @@ use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::{Availability, EngineState, Liveness};
 use peer_model::record::RevisionId;
+use peer_model::tasks::TaskReason;
 use peer_model::tasks::{Slot, Task};
 use peer_model::volumes::{
-    UNSELECTED_CAUSE, UNSELECTED_NODE, VOLUME_STOP_REASON, VolumeBinding, drain_advice,
-    selection_advice,
+    UNSELECTED_CAUSE, UNSELECTED_NODE, VolumeBinding, drain_advice, selection_advice,
 };
 use peer_scheduler::UnsuitableNode;
 
@@ -96,8 +96,7 @@ impl ServiceReconciler<'_> {
         let placed = || self.tasks.in_slot(slot).filter(|task| task.node.is_some());
 
         let last = placed().max_by_key(|task| (task.created, task.id))?;
-        // A task has no field for the cause of its stop, so the message identifies it.
-        if last.message != VOLUME_STOP_REASON {
+        if last.reason != TaskReason::VolumeUnavailable {
             return None;
         }
 

@@ -245,6 +245,7 @@ mod tests {
             error: "task: non-zero exit (3)".to_owned(),
             exit_code: Some(3),
             container_id: None,
+            end_reason: Default::default(),
         };
         // The clock went backwards, so the second attempt appears to end before the first.
         status.past_attempts = vec![

@@ -409,6 +409,7 @@ fn exited(code: i64, at: WallTime) -> ContainerState {
         error,
         at,
         was_signalled: false,
+        is_out_of_memory: false,
     }
 }
 

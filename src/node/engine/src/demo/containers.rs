@@ -520,6 +520,7 @@ impl Container {
             error: String::new(),
             at: wall_now(),
             was_signalled: false,
+            is_out_of_memory: false,
         };
         self.observed.pid = None;
         self.observed.address = None;

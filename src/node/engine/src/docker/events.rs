@@ -229,6 +229,7 @@ impl ExitTracker {
                 error: String::new(),
                 at: exit.at,
                 was_signalled: false,
+                is_out_of_memory: false,
             },
             pid: None,
             address: None,

@@ -336,6 +336,7 @@ mod tests {
                     error: String::new(),
                     at,
                     was_signalled: false,
+                    is_out_of_memory: false,
                 }
             );
         }
@@ -351,6 +352,7 @@ mod tests {
                 error,
                 at,
                 was_signalled: false,
+                is_out_of_memory: true,
             }
         );
     }

@@ -144,6 +144,7 @@ mod tests {
             error: "task: non-zero exit (1)".to_owned(),
             exit_code: Some(1),
             has_survived: false,
+            end_reason: None,
         }
     }
 

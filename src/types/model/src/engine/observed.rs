@@ -65,6 +65,8 @@ pub enum ContainerState {
         code: i64,
         /// The engine's error message, or an empty string.
         error: String,
+        /// True if the kernel has killed a process for lack of memory, and `error` describes that.
+        is_out_of_memory: bool,
         /// When the container stopped.
         at: WallTime,
         /// True if the engine is known to have sent the process a signal, as for `docker stop`.

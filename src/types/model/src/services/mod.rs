@@ -92,6 +92,9 @@ pub struct Rejection {
     pub revision: RevisionId,
     /// The message of the rollback's rollout.
     pub message: String,
+    /// The reason of that rollout. The record's [envelope](crate::wire::envelope) appends it.
+    #[serde(skip)]
+    pub reason: rollout::RolloutReason,
     /// The message with the error of the task that it names. That task is deleted in time.
     pub cause: String,
     /// The hook of the revision, whether or not it has succeeded.

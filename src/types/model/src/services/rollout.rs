@@ -15,11 +15,6 @@ use peer_api_types::UpdateState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The start of the message of a rollout whose canary release was rolled back.
-const REJECTED: &str = "update rolled back: ";
-/// A part of the message of a rollout whose canary step has had too little traffic to end.
-pub const HELD_FOR_TRAFFIC: &str = "held until it has had enough requests";
-
 /// The latest rollout of a service. It applies while `to` is the service's `current` revision. When
 /// the service changes again, the record of the next rollout replaces this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +34,9 @@ pub struct Rollout {
     pub completed: Option<WallTime>,
     /// Human-readable status, reported as Docker's `UpdateStatus.Message`.
     pub message: String,
+    /// The same for programs. The record's [envelope](crate::wire::envelope) appends it.
+    #[serde(skip)]
+    pub reason: RolloutReason,
     /// Number of slots that needed replacement at the start. This is the denominator of the failure
     /// ratio.
     pub total: u32,
@@ -46,8 +44,31 @@ pub struct Rollout {
     /// changes.
     pub failed: BTreeSet<TaskId>,
     /// The canary release with which this rollout began. After a release was superseded, this is
-    /// that release until its tasks have stopped. Version 1 of the record lacks this field.
+    /// that release until its tasks have stopped.
     pub canary: Option<Canary>,
+}
+
+/// Why a rollout is in its state. Records have this enum, so a variant can only be appended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RolloutReason {
+    /// None of the reasons below.
+    #[default]
+    Other,
+    /// An operator has requested the rollback.
+    ManualRollback,
+    /// The update waits for its pre-start hook.
+    AwaitsHook,
+    /// The time of the canary's step is over, but the step has had too little traffic.
+    HeldForTraffic,
+    /// The failure of this task has paused the rollout, or started the rollback.
+    TaskFailed(TaskId),
+    /// The canary release was rolled back.
+    CanaryRejected {
+        /// The text for its report.
+        cause: String,
+        /// The task that has failed, if that was the cause.
+        task: Option<TaskId>,
+    },
 }
 
 /// State of a rollout, as in Swarm's `UpdateStatus.State`.
@@ -130,27 +151,31 @@ impl Rollout {
             .filter(|canary| canary.phase.is_active())
     }
 
-    /// Returns the message of the automatic rollback of a canary release.
-    pub fn rejection_message(reason: &str) -> String {
-        format!("{REJECTED}{reason}")
-    }
-
-    /// Returns the reason in a [`Rollout::rejection_message`], if this rollout is such a rollback.
+    /// Returns why the canary release was rolled back, if this rollout is that rollback.
     pub fn rejection_reason(&self) -> Option<&str> {
-        self.message.strip_prefix(REJECTED)
+        match &self.reason {
+            RolloutReason::CanaryRejected { cause, .. } => Some(cause),
+            _ => None,
+        }
     }
 
-    /// Returns true if the time of the canary's step is over, but the step has had too little
-    /// traffic.
+    /// Returns true if the active canary release is [held](RolloutReason::HeldForTraffic).
     pub fn is_held_for_traffic(&self) -> bool {
-        self.active_canary().is_some() && self.message.contains(HELD_FOR_TRAFFIC)
+        self.active_canary().is_some() && self.reason == RolloutReason::HeldForTraffic
     }
 
     /// Returns the task whose failure paused the rollout or started the rollback.
-    ///
-    /// The record has no field for it, and adding one would change the stored format. Instead, the
-    /// leader ends such a `message` with the task's id, and no other message ends with a task id.
     pub fn failed_task(&self) -> Option<TaskId> {
-        self.message.rsplit(' ').next()?.parse().ok()
+        match self.reason {
+            RolloutReason::TaskFailed(task) => Some(task),
+            RolloutReason::CanaryRejected { task, .. } => task,
+            _ => None,
+        }
+    }
+
+    /// Sets the status, for programs and for people.
+    pub fn set_status(&mut self, reason: RolloutReason, message: impl Into<String>) {
+        self.reason = reason;
+        self.message = message.into();
     }
 }

@@ -4,6 +4,7 @@
 //! and *exited* once its container has stopped too. A *crash* is an end for a reason inside the
 //! container, and an *outage* is an end together with the engine or the machine.
 
+use super::EndReason;
 use crate::ids::{NodeId, TaskId};
 use crate::time::WallTime;
 use peer_api_types::TaskState;
@@ -33,6 +34,9 @@ pub struct TaskStatus {
     /// Why the task failed or was rejected, using the engine's message if there is one. Empty
     /// otherwise.
     pub error: String,
+    /// Why the attempt has ended. The record's [envelope](crate::wire::envelope) appends it.
+    #[serde(skip)]
+    pub end_reason: EndReason,
     /// Exit code, if the container has exited.
     pub exit_code: Option<i64>,
     /// The engine's id of the container, if it was created.
@@ -81,6 +85,9 @@ pub struct PastAttempt {
     pub since: WallTime,
     /// Why the attempt failed, or an empty string.
     pub error: String,
+    /// Why the attempt has ended. The record's [envelope](crate::wire::envelope) appends it.
+    #[serde(skip)]
+    pub end_reason: EndReason,
     /// Exit code, if the container exited.
     pub exit_code: Option<i64>,
     /// The engine's id of the container, if it was created.
@@ -99,6 +106,7 @@ impl TaskStatus {
             since: now,
             message: String::new(),
             error: String::new(),
+            end_reason: EndReason::Other,
             exit_code: None,
             container_id: None,
             pid: None,
@@ -112,6 +120,19 @@ impl TaskStatus {
             is_paused: false,
             has_lost_process: false,
             anonymous_volumes: Vec::new(),
+        }
+    }
+
+    /// Returns the summary of the current attempt.
+    pub fn current_attempt(&self) -> PastAttempt {
+        PastAttempt {
+            attempt: self.attempt,
+            phase: self.phase,
+            since: self.since,
+            error: self.error.clone(),
+            end_reason: self.end_reason,
+            exit_code: self.exit_code,
+            container_id: self.container_id.clone(),
         }
     }
 
@@ -185,9 +206,9 @@ impl TaskStatus {
         let past_crashes = self
             .past_attempts
             .iter()
-            .filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error))
+            .filter(|past| past.phase >= TaskPhase::Complete && past.end_reason.is_crash())
             .count();
-        let has_crashed = self.phase >= TaskPhase::Failed && is_crash(&self.error);
+        let has_crashed = self.phase >= TaskPhase::Failed && self.end_reason.is_crash();
 
         past_crashes + usize::from(has_crashed)
     }
@@ -195,7 +216,7 @@ impl TaskStatus {
     /// Returns true if the attempt with the number `first`, or a later one, has ended for a reason
     /// inside its container. An attempt that is too old to be recorded is assumed to have done so.
     pub fn has_ended_by_itself_since(&self, first: u32) -> bool {
-        if self.attempt >= first && self.has_ended() && is_crash(&self.error) {
+        if self.attempt >= first && self.has_ended() && self.end_reason.is_crash() {
             return true;
         }
 
@@ -205,7 +226,7 @@ impl TaskStatus {
         let interrupted = self
             .past_attempts
             .iter()
-            .filter(|past| past.attempt >= first && !is_crash(&past.error));
+            .filter(|past| past.attempt >= first && !past.end_reason.is_crash());
         ended_count > interrupted.count()
     }
 
@@ -219,7 +240,7 @@ impl TaskStatus {
         let counted = self
             .past_attempts
             .iter()
-            .filter(|past| is_crash(&past.error) && now.since(past.since) <= window);
+            .filter(|past| past.end_reason.is_crash() && now.since(past.since) <= window);
         counted.count() as u64
     }
 
@@ -243,33 +264,8 @@ impl TaskStatus {
     }
 }
 
-/// Error prefix for an attempt that ended while the engine or the agent was not running, most
-/// likely because the machine went down.
-pub const ERROR_STOPPED_WHILE_OFFLINE: &str =
-    "container stopped while the engine or the agent was away";
-/// Error for an attempt that the agent stopped because its machine was shutting down.
-pub const ERROR_MACHINE_SHUTDOWN: &str = "stopped because the machine shut down";
-/// Error prefix for an at-most-once task that stopped itself because it lost contact with the
-/// leader. Such a task must never run at the same time as its replacement.
-pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
-
-/// The end of the error of an attempt that the kernel has killed for lack of memory.
-pub const ERROR_OUT_OF_MEMORY: &str = "killed: out of memory";
-
-/// The same for another process than the main one. It ends with [`ERROR_OUT_OF_MEMORY`].
+/// The error of an attempt in which the kernel has killed another process than the main one.
 pub const ERROR_PROCESS_OUT_OF_MEMORY: &str = "one of its processes was killed: out of memory";
-
-/// Returns true unless `error` shows that an attempt ended for a reason outside its container.
-///
-/// This is also true for an empty `error`, so the caller must check the attempt's phase.
-pub fn is_crash(error: &str) -> bool {
-    !is_outage(error) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
-}
-
-/// Returns true if `error` shows that an attempt ended with its engine or its machine.
-pub fn is_outage(error: &str) -> bool {
-    error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) || error == ERROR_MACHINE_SHUTDOWN
-}
 
 /// The observed state of a task. The order is the same as in Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

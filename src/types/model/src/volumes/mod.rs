@@ -28,9 +28,6 @@ use std::collections::BTreeSet;
 /// Maximum length of a volume's name in bytes. The name of a local volume is a directory name.
 pub const MAX_VOLUME_NAME_BYTES: usize = 255;
 
-/// The message of a task that is stopped because its volume is held, released or on another node.
-pub const VOLUME_STOP_REASON: &str = "stopped because its volume is copied or released";
-
 /// The node of a binding whose data an operator must select, because several nodes have data under
 /// its name or a node could not be queried. No member has this id, so the volume's tasks wait.
 pub const UNSELECTED_NODE: NodeId = NodeId::from_u128(0);

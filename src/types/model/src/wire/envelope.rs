@@ -19,6 +19,7 @@
 
 mod appended;
 mod features;
+mod reasons;
 
 use super::codec;
 use super::version::Feature;
@@ -170,7 +171,7 @@ macro_rules! record_kinds {
                     return (Value::Unknown(Box::new(raw)), None);
                 };
 
-                let extension = extension.and_then(|raw| value.read_appended_fields(raw));
+                let extension = value.complete(extension);
                 (value, extension)
             }
         }
@@ -409,6 +410,7 @@ mod tests {
             cause: "c".to_owned(),
             pre_start: None,
             canary_outcome: Some(crate::canary::CanaryOutcome::Aborted),
+            reason: Default::default(),
         });
         let value = Value::Service(service);
         let second = value.to_raw();

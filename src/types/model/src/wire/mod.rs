@@ -6,4 +6,5 @@
 pub mod codec;
 pub mod envelope;
 pub mod message;
+pub mod old_texts;
 pub mod version;

@@ -80,6 +80,7 @@ fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedSe
             .rejection_reason()
             .and(canary)
             .and_then(|canary| canary.outcome),
+        reason: rollout.reason.clone(),
     };
 
     let service = Service {

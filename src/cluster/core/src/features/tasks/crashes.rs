@@ -3,11 +3,10 @@
 use crate::machinery::query::Query;
 use crate::state::cluster::ClusterState;
 use peer_model::ids::{PublicId, TaskId};
-use peer_model::tasks::{
-    ERROR_OUT_OF_MEMORY, ERROR_PROCESS_OUT_OF_MEMORY, PastAttempt, Task, TaskPhase, TaskStatus,
-    is_crash,
-};
+use peer_model::tasks::EndReason;
+use peer_model::tasks::{ERROR_PROCESS_OUT_OF_MEMORY, PastAttempt, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
+use peer_model::wire::old_texts;
 use serde::{Deserialize, Serialize};
 
 /// An attempt that has failed after its start, for a reason inside its container.
@@ -35,6 +34,9 @@ pub struct CrashedAttempt {
     pub time: WallTime,
     /// Why it failed.
     pub error: String,
+    /// The same for programs. `None` in the records of earlier releases.
+    #[serde(default)]
+    pub end_reason: Option<EndReason>,
     /// Its exit code, if the engine has reported one.
     pub exit_code: Option<i64>,
     /// Whether only one of its processes has ended, and the container has kept running.
@@ -45,7 +47,8 @@ pub struct CrashedAttempt {
 impl CrashedAttempt {
     /// Returns true if the kernel has killed a process of the container for lack of memory.
     pub fn is_out_of_memory(&self) -> bool {
-        self.error.ends_with(ERROR_OUT_OF_MEMORY)
+        let of_text = || old_texts::end_reason(&self.error);
+        self.end_reason.unwrap_or_else(of_text) == EndReason::OutOfMemory
     }
 }
 
@@ -76,6 +79,7 @@ impl Query<'_> {
             phase: TaskPhase::Running,
             since: time,
             error: ERROR_PROCESS_OUT_OF_MEMORY.to_owned(),
+            end_reason: EndReason::OutOfMemory,
             exit_code: None,
             container_id: None,
         };
@@ -100,6 +104,7 @@ impl Query<'_> {
             memory_limit: spec.task.resources.limit_memory,
             time: attempt.since,
             error: attempt.error,
+            end_reason: Some(attempt.end_reason),
             exit_code: attempt.exit_code,
             has_survived: attempt.phase == TaskPhase::Running,
         })
@@ -110,16 +115,9 @@ impl Query<'_> {
 fn crashes_of(status: &TaskStatus) -> Vec<PastAttempt> {
     let mut attempts = status.past_attempts.clone();
     if status.has_exited() {
-        attempts.push(PastAttempt {
-            attempt: status.attempt,
-            phase: status.phase,
-            since: status.since,
-            error: status.error.clone(),
-            exit_code: status.exit_code,
-            container_id: status.container_id.clone(),
-        });
+        attempts.push(status.current_attempt());
     }
 
-    attempts.retain(|attempt| attempt.phase == TaskPhase::Failed && is_crash(&attempt.error));
+    attempts.retain(|attempt| attempt.phase == TaskPhase::Failed && attempt.end_reason.is_crash());
     attempts
 }

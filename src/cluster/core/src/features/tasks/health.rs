@@ -20,6 +20,7 @@ use crate::state::cluster::ClusterState;
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
+use peer_model::tasks::EndReason;
 use peer_model::tasks::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::time::Duration;
@@ -80,6 +81,7 @@ struct Failure<'a> {
     at: WallTime,
     phase: TaskPhase,
     error: &'a str,
+    end_reason: EndReason,
 }
 
 impl Failure<'_> {

@@ -28,6 +28,7 @@ use crate::state::cluster::ClusterState;
 use crate::state::cluster::references::Resolver;
 use crate::state::outbox::Outbox;
 use ordered::OrderedChange;
+use peer_model::ids::ObjectId;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, Term, Value};
 use peer_model::spec::ServiceSpec;
@@ -268,16 +269,22 @@ impl Planner {
         record.is_some_and(|record| record.stamp.term < self.term)
     }
 
-    /// Returns the reason why one of the spec's networks has no address for a new task, if any.
-    fn address_shortage(&self, spec: &ServiceSpec, cluster: &ClusterState) -> Option<String> {
+    /// Returns one of the spec's networks that has no address for a new task, and the reason.
+    fn address_shortage(
+        &self,
+        spec: &ServiceSpec,
+        cluster: &ClusterState,
+    ) -> Option<(ObjectId, String)> {
         let shortages = self.allocator.shortages();
         if shortages.is_empty() {
             return None;
         }
 
         let resolver = Resolver::new(cluster.id, &cluster.store);
-        let mut networks = spec.task.container.networks.iter();
-        networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
+        let networks = spec.task.container.networks.iter();
+        networks
+            .map(|network| resolver.network_id(network))
+            .find_map(|id| Some((id, shortages.get(&id)?.clone())))
     }
 
     /// Describes the changes that another plan would make now, if it visited everything. Returns

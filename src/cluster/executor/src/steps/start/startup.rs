@@ -12,6 +12,7 @@
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};
+use crate::status::AttemptError;
 use peer_model::engine::{ContainerState, Health};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
@@ -144,7 +145,7 @@ impl TaskMachine {
             Awaited::Running => format!("not running within {} s", START_TIMEOUT.as_secs()),
             Awaited::Healthy => format!("not healthy within {} s", self.health_wait().as_secs()),
         };
-        self.end_attempt(TaskPhase::Failed, &error, ctx);
+        self.end_attempt(TaskPhase::Failed, &AttemptError::other(error), ctx);
     }
 
     /// Requests a listing if the next one is due, in case an event of the engine was lost.

@@ -13,7 +13,7 @@ use bollard::models::{
 use peer_model::engine::{BoundPort, ContainerOwner, ContainerState, Health, ObservedContainer};
 use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::spec::{HOST_NETWORK, Protocol};
-use peer_model::tasks::{ERROR_OUT_OF_MEMORY, ERROR_PROCESS_OUT_OF_MEMORY};
+use peer_model::tasks::ERROR_PROCESS_OUT_OF_MEMORY;
 use peer_model::time::WallTime;
 use peer_model::volumes::names::directory_volume;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -69,6 +69,7 @@ pub(super) fn from_list_entry(
             error: String::new(),
             at: WallTime(0),
             was_signalled: false,
+            is_out_of_memory: false,
         },
     };
 
@@ -236,9 +237,10 @@ pub(super) fn state(docker: &DockerState) -> ContainerState {
         Some(Status::CREATED) => ContainerState::Created,
         _ => {
             let error = docker.error.as_deref().unwrap_or_default();
+            let is_out_of_memory = error.is_empty() && docker.oom_killed == Some(true);
             // The flag also stays set if the kernel has killed another process than the main one.
             let error = match (error, docker.oom_killed, docker.exit_code) {
-                ("", Some(true), Some(EXIT_CODE_KILLED)) => ERROR_OUT_OF_MEMORY,
+                ("", Some(true), Some(EXIT_CODE_KILLED)) => "killed: out of memory",
                 ("", Some(true), _) => ERROR_PROCESS_OUT_OF_MEMORY,
                 (error, ..) => error,
             };
@@ -250,6 +252,7 @@ pub(super) fn state(docker: &DockerState) -> ContainerState {
             ContainerState::Exited {
                 code: docker.exit_code.unwrap_or(0),
                 error: truncate_message(error),
+                is_out_of_memory,
                 at,
                 was_signalled: false,
             }

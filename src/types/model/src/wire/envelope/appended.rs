@@ -19,6 +19,11 @@ impl Value {
     /// Encodes the fields that were added after the version in the `record_kinds!` table. A value
     /// that does not use them keeps the encoding of that version.
     pub(super) fn appended_fields(&self) -> Option<RawValue> {
+        if let Some(bytes) = self.encode_with_reasons() {
+            let version = Feature::LATEST.since;
+            return Some(RawValue { version, bytes });
+        }
+
         match self {
             Value::TaskStatus(status) if !status.anonymous_volumes.is_empty() => Some(RawValue {
                 version: DERIVED_VOLUMES_SINCE,
@@ -78,10 +83,22 @@ impl Value {
 
     /// Reads the [`Self::appended_fields`] from the start of `extension` into this value.
     /// Returns the part of `extension` that this build cannot read, if there is one.
-    pub(super) fn read_appended_fields(
-        &mut self,
-        extension: Box<RawValue>,
-    ) -> Option<Box<RawValue>> {
+    pub(super) fn complete(&mut self, extension: Option<Box<RawValue>>) -> Option<Box<RawValue>> {
+        if let Some(extension) = &extension
+            && extension.version >= Feature::LATEST.since
+            && let Some((value, rest)) = self.with_reasons(&extension.bytes)
+        {
+            *self = value;
+            return extension.unread(Feature::LATEST.since, rest);
+        }
+
+        let unread = extension.and_then(|raw| self.read_appended_fields(raw));
+        self.read_reasons_from_texts();
+        unread
+    }
+
+    /// Like [`Self::complete`], for an extension without reasons.
+    fn read_appended_fields(&mut self, extension: Box<RawValue>) -> Option<Box<RawValue>> {
         let (known_version, rest) = match self {
             Value::TaskStatus(status) => {
                 let rest = read_appended(&extension.bytes, &mut status.anonymous_volumes);
@@ -135,15 +152,7 @@ impl Value {
         let Some(rest) = rest else {
             return Some(extension);
         };
-
-        // The extension of a later version is kept even without bytes, to preserve its number.
-        if extension.version == known_version && rest.is_empty() {
-            return None;
-        }
-        Some(Box::new(RawValue {
-            version: extension.version,
-            bytes: rest.to_vec(),
-        }))
+        extension.unread(known_version, rest)
     }
 }
 
@@ -163,6 +172,19 @@ where
 }
 
 impl RawValue {
+    /// Returns what remains of this extension, which has `rest` after the fields of `known_version`.
+    fn unread(&self, known_version: u16, rest: &[u8]) -> Option<Box<Self>> {
+        // The extension of a later version is kept even without bytes, to preserve its number.
+        if self.version == known_version && rest.is_empty() {
+            return None;
+        }
+
+        Some(Box::new(Self {
+            version: self.version,
+            bytes: rest.to_vec(),
+        }))
+    }
+
     /// Adds the fields of a later version.
     pub(super) fn append(&mut self, later: &RawValue) {
         self.version = later.version;

@@ -5,7 +5,7 @@ use crate::machinery::query::Query;
 use crate::machinery::query::describe::list;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::networks::Subnet;
-use peer_network::allocator::shortage_reason;
+use peer_model::tasks::TaskReason;
 use std::collections::BTreeSet;
 
 /// Adds the networks for which the leader cannot allocate a subnet.
@@ -28,18 +28,15 @@ pub fn missing_subnets(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 /// The leader does not take such an address back, because its container may still be running.
 pub fn held_addresses(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let store = &query.cluster.store;
-    let pending_reasons: BTreeSet<&str> = store
-        .tasks()
-        .filter(|task| task.node.is_none() && task.desired.is_live())
-        .map(|task| task.message.as_str())
-        .collect();
+    let mut awaited = BTreeSet::new();
+    for task in store.tasks().filter(|task| task.desired.is_live()) {
+        if let TaskReason::NoAddress(network) = task.reason {
+            awaited.insert(network);
+        }
+    }
 
     for subnet in store.subnets() {
-        let shortage = shortage_reason(subnet);
-        if !pending_reasons
-            .iter()
-            .any(|reason| reason.contains(&shortage))
-        {
+        if !awaited.contains(&subnet.network) {
             continue;
         }
 

@@ -11,6 +11,7 @@ use crate::features::stacks::Deployed;
 use crate::state::cluster::ClusterState;
 use peer_model::ids::TaskId;
 use peer_model::stacks::Failure;
+use peer_model::tasks::{EndReason, PastAttempt};
 use peer_model::tasks::{Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +23,6 @@ pub const REPEATED_CRASHES: usize = 3;
 const CRASH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long no task of a service may be able to start before the service counts as stuck.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(15);
-/// Swarm's error for a task whose health check has failed.
-const UNHEALTHY: &str = "unhealthy container";
 
 /// The failures of one service's up-to-date tasks.
 #[derive(Default)]
@@ -69,10 +68,10 @@ impl Crashes {
             }
             let status = store.status_of(task);
 
-            for (attempt, error) in status.into_iter().flat_map(failed_attempts) {
-                let is_new = known.insert((task.id, attempt));
+            for attempt in status.into_iter().flat_map(failed_attempts) {
+                let is_new = known.insert((task.id, attempt.attempt));
                 if is_new && !is_first {
-                    self.count_failure(task, error, now);
+                    self.count_failure(task, attempt, now);
                 }
             }
 
@@ -91,7 +90,7 @@ impl Crashes {
         self.blocked_since = (blocked_tasks > 0).then(|| self.blocked_since.unwrap_or(now));
     }
 
-    fn count_failure(&mut self, task: &Task, error: &str, now: MonoTime) {
+    fn count_failure(&mut self, task: &Task, attempt: PastAttempt, now: MonoTime) {
         let replica = self.replicas.entry(task.slot).or_insert(Replica {
             first_failure: now,
             failures: 0,
@@ -101,9 +100,9 @@ impl Crashes {
         // Only a new failure can exceed the time limit, so a replica that has recovered never does.
         let keeps_crashing = replica.failures >= REPEATED_CRASHES;
         self.is_overdue |= keeps_crashing && now.since(replica.first_failure) >= CRASH_TIMEOUT;
-        self.is_unhealthy |= error.contains(UNHEALTHY);
+        self.is_unhealthy |= attempt.end_reason == EndReason::Unhealthy;
         self.suspect = Some(task.id);
-        self.error = Some(error.to_owned());
+        self.error = Some(attempt.error);
     }
 
     /// Returns the highest number of failures of one replica.
@@ -167,15 +166,15 @@ impl Crashes {
     }
 }
 
-/// Iterates over the numbers and the errors of the recorded attempts that have failed.
-fn failed_attempts(status: &TaskStatus) -> impl Iterator<Item = (u32, &str)> {
-    let past = status.past_attempts.iter();
-    let past = past.map(|past| (past.attempt, past.phase, past.error.as_str()));
-
-    past.chain([(status.attempt, status.phase, status.error.as_str())])
-        // Phases are ordered. `Failed` and all later ones are unsuccessful ends.
-        .filter(|(_, phase, _)| *phase >= TaskPhase::Failed)
-        .map(|(attempt, _, error)| (attempt, error))
+/// Iterates over the recorded attempts that have failed.
+fn failed_attempts(status: &TaskStatus) -> impl Iterator<Item = PastAttempt> {
+    // Phases are ordered. `Failed` and all later ones are unsuccessful ends.
+    let past = status
+        .past_attempts
+        .iter()
+        .filter(|it| it.phase >= TaskPhase::Failed);
+    let current = (status.phase >= TaskPhase::Failed).then(|| status.current_attempt());
+    past.cloned().chain(current)
 }
 
 /// Returns the error that keeps a task from starting, if there is one.

@@ -5,7 +5,7 @@
 
 use super::{Failure, LiveTask, Obstacle};
 use crate::machinery::query::describe::phase_age;
-use peer_model::tasks::{Task, TaskPhase, TaskStatus, is_crash};
+use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::time::Duration;
 
@@ -61,11 +61,13 @@ impl<'a> LiveTask<'a> {
             at: past.since,
             phase: past.phase,
             error: &past.error,
+            end_reason: past.end_reason,
         });
         let current = Failure {
             at: status.since,
             phase: status.phase,
             error: &status.error,
+            end_reason: status.end_reason,
         };
 
         let mut failures = Vec::new();
@@ -88,7 +90,7 @@ impl<'a> LiveTask<'a> {
     fn is_unexpected_end(&self, attempt: &Failure<'_>) -> bool {
         match attempt.phase {
             TaskPhase::Complete => !self.spec.may_complete(),
-            TaskPhase::Failed | TaskPhase::Rejected => is_crash(attempt.error),
+            TaskPhase::Failed | TaskPhase::Rejected => attempt.end_reason.is_crash(),
             _ => false,
         }
     }

@@ -14,9 +14,6 @@ use peer_model::tasks::{Task, TaskStatus};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The start of the message of a task that waits. The volume's name follows.
-const WAIT_MESSAGE: &str = "waiting for the conversion of volume";
-
 /// What the conversions of its volumes mean for a task.
 pub enum ConversionGate {
     /// The task may run.
@@ -90,7 +87,7 @@ impl FailedConversions {
                 continue;
             }
 
-            let wait = ConversionGate::Wait(format!("{WAIT_MESSAGE} {name}"));
+            let wait = ConversionGate::Wait(format!("waiting for the conversion of volume {name}"));
             let Some(binding) = binding else {
                 return wait;
             };
@@ -124,13 +121,20 @@ impl FailedConversions {
 
 /// Returns true if a task of `service` waits for a conversion on a node that responds.
 pub fn is_awaited_by(service: ServiceId, cluster: &ClusterState) -> bool {
-    let store = &cluster.store;
-    store
-        .tasks_of(service)
-        .filter(|task| task.desired.is_live())
-        .filter_map(|task| store.status_of(task))
-        .filter(|status| cluster.members.is_reachable(status.node))
-        .any(|status| status.message.starts_with(WAIT_MESSAGE))
+    let ClusterState { store, specs, .. } = cluster;
+
+    store.tasks_of(service).any(|task| {
+        let (Some(status), Some(spec)) = (store.status_of(task), specs.get(task.revision)) else {
+            return false;
+        };
+
+        // Only the node has its failed conversions. It then rejects the task, or starts it.
+        if status.ever_failed() || !cluster.members.is_reachable(status.node) {
+            return false;
+        }
+        let gate = FailedConversions::default().gate(task, spec, store, specs);
+        matches!(gate, ConversionGate::Wait(_))
+    })
 }
 
 /// Returns true if the task that `task` replaces still runs.
