@@ -1,33 +1,28 @@
 //! `peer volume`: commands that show where the data of services is, and that move or copy it.
 
+mod archives;
+mod moves;
+mod table;
+
+pub use moves::{bind, bound_to, fail_over_from, move_all};
+
 use crate::backups;
 use crate::backups::repositories::{self, RepoCommand};
-use crate::client::{Client, Upload, query_flag, with_query};
+use crate::client::{Client, query_flag};
 use crate::console::Console;
 use crate::deletion::Scope;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
-use crate::list::{self, ListArgs, Row};
-use crate::transfer::volumes::{
-    ExportSource, action_path, duplicate, parse_volume, save, transfer, volume_path,
-};
-use crate::units::capitalize;
+use crate::list::ListArgs;
+use crate::transfer::volumes::{action_path, parse_volume, volume_path};
+use archives::{export, import};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use peer_api_types::{
-    StandbyState, UpdateResponse, Volume, VolumeCopy, VolumeList, VolumeMove, VolumeStandby,
-    percent_encode,
-};
-use peer_model::units::format_duration;
+use moves::{fail_over, move_volume};
+use peer_api_types::{UpdateResponse, Volume};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tokio::fs::File;
-
-/// How long the checks of all moves of a drain may take. They measure each volume.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-const OUTDATED_COPY_NOTE: &str =
-    "The previous node keeps an outdated copy. List the copies with: peer volume ls";
+use std::path::PathBuf;
+use table::ls;
 
 /// Manage the volumes of services
 #[derive(Debug, Subcommand)]
@@ -247,97 +242,6 @@ pub async fn run(
     }
 }
 
-const HEADER: [&str; 7] = [
-    "NAME",
-    "NODE",
-    "STATE",
-    "SERVICES",
-    "STANDBY",
-    "LAG",
-    "OTHER COPIES",
-];
-const FIELDS: [&str; 7] = [
-    "Name",
-    "Node",
-    "State",
-    "Services",
-    "Standby",
-    "Lag",
-    "OtherCopies",
-];
-
-async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let VolumeList {
-        volumes,
-        unreachable,
-    } = client.get("/peer/volumes").await?;
-    let rows = volumes.iter().map(row).collect();
-    list::print_rows(&args.list, &HEADER, rows, console)?;
-
-    if !unreachable.is_empty() {
-        console.warn(&format!(
-            "copies on these nodes are not listed, because they did not respond: {}",
-            unreachable.join(", ")
-        ));
-    }
-
-    Ok(())
-}
-
-fn row(volume: &Volume) -> Row {
-    let mut others = Vec::new();
-    for copy in &volume.copies {
-        if copy.kept || copy.node_id != volume.node_id {
-            others.push(describe_copy(copy));
-        }
-    }
-
-    let mut state = capitalize(volume.state.as_str());
-    if !volume.activity.is_empty() {
-        state.push_str(&format!(" (being {})", volume.activity));
-    }
-
-    let standby = volume.standby.as_ref();
-    let lag = standby.and_then(|standby| standby.lag);
-
-    let cells = vec![
-        volume.name.clone(),
-        volume.hostname.clone(),
-        state,
-        volume.services.join(", "),
-        standby.map(describe_standby).unwrap_or_default(),
-        lag.map(format_lag).unwrap_or_default(),
-        others.join(", "),
-    ];
-    Row::new(volume.name.clone(), &FIELDS, cells)
-}
-
-fn describe_copy(copy: &VolumeCopy) -> String {
-    let hostname = &copy.hostname;
-    if copy.incomplete {
-        format!("{hostname} (incomplete)")
-    } else if copy.kept {
-        format!("{hostname} (kept)")
-    } else {
-        hostname.clone()
-    }
-}
-
-/// Names the node of a standby, and its state unless it is current.
-fn describe_standby(standby: &VolumeStandby) -> String {
-    match (standby.hostname.as_str(), &standby.state) {
-        ("", state) => format!("({state})"),
-        (hostname, StandbyState::Current) => hostname.to_owned(),
-        (hostname, state) => format!("{hostname} ({state})"),
-    }
-}
-
-/// Formats a lag in whole seconds. It rounds up, so that no standby looks synchronous.
-fn format_lag(nanos: u64) -> String {
-    const SECOND: u64 = 1_000_000_000;
-    format_duration(nanos.div_ceil(SECOND).saturating_mul(SECOND))
-}
-
 async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut bodies = Vec::new();
     let mut errors = Vec::new();
@@ -395,154 +299,9 @@ async fn rm(args: &Rm, client: &Client, console: &mut Console) -> Result<(), Cli
     combine_errors(errors)
 }
 
-async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let parameters = [
-        ("node", args.node.as_str()),
-        ("replace", query_flag(args.replace)),
-        ("no-copy", query_flag(args.no_copy)),
-    ];
-    let path = action_path(&args.volume, "move", &parameters);
-    move_data(&args.volume, &path, client, console).await
-}
-
-async fn fail_over(
-    args: &Failover,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let parameters = [
-        ("node", args.node.as_deref().unwrap_or_default()),
-        ("force", query_flag(args.force)),
-    ];
-    let path = action_path(&args.volume, "failover", &parameters);
-    move_data(&args.volume, &path, client, console).await
-}
-
-/// Requests the move or the failover at `path`, and prints its result.
-async fn move_data(
-    volume: &str,
-    path: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let outcome = transfer(path, None, client, console).await?;
-
-    if !outcome.archived.is_empty() {
-        console.note(OUTDATED_COPY_NOTE);
-    }
-    console.line(volume)
-}
-
-/// Binds a volume to the copy that a node already has.
-pub async fn bind(
-    volume: &str,
-    node_id: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let parameters = [("node", node_id), ("no-copy", query_flag(true))];
-    let path = action_path(volume, "move", &parameters);
-    transfer(&path, None, client, console).await?;
-    Ok(())
-}
-
-/// Returns the volumes that are bound to the node with this id.
-pub async fn bound_to(node_id: &str, client: &Client) -> Result<Vec<Volume>, CliError> {
-    let list: VolumeList = client
-        .get(&with_query("/peer/volumes", &[("node", node_id)]))
-        .await?;
-    Ok(list.volumes)
-}
-
-/// Moves every volume that is bound to a node. The agent first selects and checks the destinations
-/// of all of them, so a volume that cannot move stops no task.
-pub async fn move_all(
-    node_id: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let path = format!("/peer/nodes/{}/volume-moves", percent_encode(node_id));
-    let moves: Vec<VolumeMove> = client.get_with_timeout(&path, None, PLAN_TIMEOUT).await?;
-
-    let mut archived = BTreeSet::new();
-    for planned in &moves {
-        let parameters = [("from", node_id), ("node", planned.node_id.as_str())];
-        let path = action_path(&planned.volume, "move", &parameters);
-        archived.extend(transfer(&path, None, client, console).await?.archived);
-    }
-
-    if !archived.is_empty() {
-        console.note(OUTDATED_COPY_NOTE);
-    }
-    Ok(())
-}
-
-async fn import(args: &Import, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let input = if args.file == Path::new("-") {
-        duplicate(std::io::stdin())
-    } else {
-        File::open(&args.file).await
-    };
-    let input = input
-        .map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
-
-    let metadata = input.metadata().await.ok();
-    if metadata.as_ref().is_some_and(|metadata| metadata.is_dir()) {
-        return Err(CliError::usage(format!(
-            "{} is a directory, not a tar archive",
-            args.file.display()
-        ))
-        .hint(format!(
-            "import its content with: tar -C DIRECTORY -cf - . | peer volume import {} -",
-            args.volume
-        )));
-    }
-
-    // The size of a pipe's content is unknown.
-    let file = metadata.filter(|metadata| metadata.is_file());
-    let size = file.map_or(0, |metadata| metadata.len()).to_string();
-
-    let parameters = [
-        ("node", args.node.as_deref().unwrap_or_default()),
-        ("size", size.as_str()),
-        ("replace", query_flag(args.replace)),
-    ];
-    let path = action_path(&args.volume, "import", &parameters);
-    transfer(&path, Some(Upload::new(input)), client, console).await?;
-
-    console.line(&args.volume)
-}
-
-async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let source = ExportSource {
-        volume: &args.volume,
-        request_path: action_path(
-            &args.volume,
-            "export",
-            &[("live", query_flag(args.live)), ("trailer", "1")],
-        ),
-    };
-    save(&source, args.output.as_deref(), client, console).await
-}
-
-/// Continues a volume and the others of its task on their standby, unless it has left the node with
-/// the id `from`.
-pub async fn fail_over_from(
-    volume: &str,
-    from: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let current: Volume = client.get(&volume_path(volume)).await?;
-    if current.node_id == from {
-        transfer(&action_path(volume, "failover", &[]), None, client, console).await?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use super::OUTDATED_COPY_NOTE;
+    use super::moves::OUTDATED_COPY_NOTE;
     use crate::testing::{FakeAgent, json_lines_response, run_command};
     use serde_json::{Value, json};
 

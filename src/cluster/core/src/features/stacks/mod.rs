@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`draft`], `storage` | A manifest on its way to the leader, and its sealed records |
 //! | `commands`, `undo`, `removal` | The requests of operators |
+//! | `acceptance` | Whether a new release fits the stack's history, and the write that adds it |
 //! | `data` | Which volumes and pushed images belong to a stack |
 //! | `history` | Which release is running, and which one has the stack's current files |
 //! | [`plan`], `checks`, `order` | The validation of a release, and the order of its services |
@@ -26,6 +27,7 @@
 //! - A release succeeds only if each of its services has converged, and still has the release's
 //!   spec, apart from its number of replicas and rotated secrets.
 
+mod acceptance;
 pub(crate) mod backup;
 mod checks;
 pub(crate) mod commands;

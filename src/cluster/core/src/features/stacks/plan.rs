@@ -14,7 +14,7 @@
 //! - An *undo* is a release that returns services to their earlier revisions.
 //! - An *entry* is one atomic write to the command log. A release can need several.
 
-use super::commands::{Accepted, Submitter};
+use super::acceptance::{Accepted, Submitter};
 use super::draft::Draft;
 use super::order::{self, Transition};
 use super::writer::Writer;

@@ -7,7 +7,7 @@
 //! a *stamp*, which is the time of a deploy in a label, only those with the latest stamp do.
 
 use super::Deployed;
-use super::commands::{Accepted, Submitter};
+use super::acceptance::{Accepted, Submitter};
 use super::draft::Draft;
 use super::history::History;
 use super::storage;
