@@ -209,7 +209,7 @@ pub fn release(ctx: &mut Context, cluster: &mut Cluster, n: usize, volume: &str)
     if let Some(view) = view_of(&cluster.nodes[n], volume) {
         ctx.coverage.hit("a volume was released");
         cluster.check.volumes.record_release(volume);
-        submit(ctx, cluster, n, volume, view.index, VolumeChange::Release);
+        submit(ctx, cluster, n, volume, view.index, VolumeChange::Unbind);
     }
 }
 

@@ -231,7 +231,7 @@ pub async fn run(
         VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
         VolumeCommand::Move(args) => move_volume(&args, client, console).await,
         VolumeCommand::Failover(args) => fail_over(&args, client, console).await,
-        VolumeCommand::Release(args) => release(&args, client, console).await,
+        VolumeCommand::Release(args) => unbind(&args, client, console).await,
         VolumeCommand::Rm(args) => rm(&args, client, console).await,
         VolumeCommand::Export(args) => export(&args, client, console).await,
         VolumeCommand::Import(args) => import(&args, client, console).await,
@@ -259,7 +259,7 @@ async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Resu
     combine_errors(errors)
 }
 
-async fn release(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn unbind(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for volume in &args.volumes {
         let path = action_path(volume, "release", &[("force", query_flag(args.force))]);

@@ -126,7 +126,7 @@ fn directory_of_removed_stack_keeps_its_owner_until_it_is_released() {
     let version = node.core.cluster.store.index(&Key::Volume(name.to_owned()));
     let release = Request::UpdateVolumes {
         volumes: vec![(name.to_owned(), version)],
-        change: io::VolumeChange::Release,
+        change: io::VolumeChange::Unbind,
     };
     node.request(release).unwrap();
     create(&mut node, &on_host("b")).unwrap();
@@ -315,7 +315,7 @@ fn writers_of_two_stacks_are_reported_until_one_names_the_owner() {
 
 #[test]
 fn pre_copy_permits_only_the_move_of_its_own_agent() {
-    use io::VolumeChange::{Bind, Hold, Release};
+    use io::VolumeChange::{Bind, Hold, Unbind};
     use peer_model::volumes::HoldPurpose::{Backup, Move, PreCopy};
 
     let mut cluster = Cluster::new(&[Full, Full]);
@@ -325,7 +325,7 @@ fn pre_copy_permits_only_the_move_of_its_own_agent() {
         (0, Hold(PreCopy), true),
         (0, Bind(id(1)), false),
         (0, Hold(Backup), false),
-        (0, Release, false),
+        (0, Unbind, false),
         (1, Hold(Move), false),
         (0, Hold(Move), true),
         (0, Hold(PreCopy), false),

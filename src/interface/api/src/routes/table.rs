@@ -335,7 +335,7 @@ routes! {
     ("GET", ["peer", "deletions"]): Read(Filtered), Read, Cluster
         => Parsed(|api, _| volumes::list_deletions(api));
     ("POST", ["peer", "volumes", name, "release"]): Deploy(Volume), Command(updated), Cluster
-        => Parsed(|api, call| volumes::release(api, name, call));
+        => Parsed(|api, call| volumes::unbind(api, name, call));
     ("POST", ["peer", "volumes", name, "move"]): Deploy(Volume), Steps, Cluster
         => Parsed(|api, call| volumes::move_to_node(api, name, call));
     ("POST", ["peer", "volumes", name, "failover"]): Deploy(Volume), Steps, Cluster

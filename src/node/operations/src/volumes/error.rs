@@ -67,14 +67,14 @@ pub enum VolumeError {
          without the data; to move the data, run `peer volume move {volume} NODE`; to release it \
          anyway, add --force"
     )]
-    ReleaseOfAvailable { volume: String, host: String },
+    UnbindOfAvailable { volume: String, host: String },
     #[error(
         "volume {volume} also exists on {hosts}, so its task could start on outdated data; use one \
          of these copies with `peer volume move --no-copy {volume} NODE`, restore a backup with \
          `peer volume import --replace --node NODE {volume} FILE`, or remove the copies with \
          `docker volume rm {volume}` on their nodes; to release it anyway, add --force"
     )]
-    ReleaseWithCopies { volume: String, hosts: String },
+    UnbindWithCopies { volume: String, hosts: String },
     #[error(
         "the data is compressed with {program}; decompress it first: {program} -dc FILE | {command}"
     )]
@@ -386,8 +386,8 @@ impl From<VolumeError> for OperationError {
             | FailoverNeedsForce { .. }
             | NoUsableStandby { .. }
             | NoStandbySupport { .. }
-            | ReleaseOfAvailable { .. }
-            | ReleaseWithCopies { .. }
+            | UnbindOfAvailable { .. }
+            | UnbindWithCopies { .. }
             | RestoreOfAvailable { .. }
             | UnsuitableForImport { .. }
             | SourceRemoved { .. }

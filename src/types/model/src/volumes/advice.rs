@@ -12,7 +12,7 @@ impl DataLoss {
             "`peer volume restore --replace {volume}` or `peer volume import --replace \
              {volume} FILE`"
         );
-        let restore_or_release = format!(
+        let restore_or_unbind = format!(
             "restore a backup with {restore}, {}, or start with an empty volume with `peer volume \
              release {volume}`",
             use_of_copy(volume)
@@ -22,7 +22,7 @@ impl DataLoss {
         let (cause, fix) = match self {
             Self::Missing | Self::DirectoryDeleted if is_directory => (
                 "the data is missing, because the host directory is gone",
-                format!("mount its disk on {host}, or {restore_or_release}"),
+                format!("mount its disk on {host}, or {restore_or_unbind}"),
             ),
             Self::Replaced if is_directory => (
                 "the data is missing, because an empty directory has replaced the host directory",
@@ -33,7 +33,7 @@ impl DataLoss {
             ),
             Self::Missing => (
                 "the data is missing, because Docker no longer has the volume",
-                restore_or_release,
+                restore_or_unbind,
             ),
             Self::Replaced => (
                 "the data is missing, because the volume was removed and created again",
@@ -46,10 +46,10 @@ impl DataLoss {
                 "the data is missing, because the volume's directory was deleted",
                 format!(
                     "remove the volume and its containers from Docker on {host}, and then \
-                     {restore_or_release}"
+                     {restore_or_unbind}"
                 ),
             ),
-            Self::Incomplete => ("the volume is an incomplete copy", restore_or_release),
+            Self::Incomplete => ("the volume is an incomplete copy", restore_or_unbind),
         };
 
         NodeProblem::error(ConditionKind::VolumeMissing, cause, fix).about(Subject::volume(volume))

@@ -50,7 +50,7 @@ pub fn define_update_volumes(
         VolumeChange::Hold(HoldPurpose::Convert) => "volume.convert",
         VolumeChange::Resume => "volume.resume",
         VolumeChange::Bind(_) => "volume.bind",
-        VolumeChange::Release => "volume.release",
+        VolumeChange::Unbind => "volume.release",
     };
     Definition::new(action, move |context| {
         update_volumes(
@@ -140,12 +140,12 @@ fn update_volume(
             let hold = new_hold(purpose, origin, cluster);
             Ok(write_binding(old.clone(), Some(hold)))
         }
-        VolumeChange::Release => {
+        VolumeChange::Unbind => {
             let old = find_binding(&name, version, cluster)?;
             check_not_held(&name, old, cluster)?;
 
             let key = Key::Volume(name.clone());
-            let changes = release(&name, &cluster.store);
+            let changes = unbind(&name, &cluster.store);
             Ok(ValidatedWrite::new(name, key, changes))
         }
     }
@@ -212,7 +212,7 @@ fn bind(
 }
 
 /// Returns the changes that delete the binding of a volume.
-pub fn release(name: &str, store: &Store) -> Changes {
+pub fn unbind(name: &str, store: &Store) -> Changes {
     let mut changes = vec![(Key::Volume(name.to_owned()), None)];
 
     // The next volume with this name has other data, so it starts a new series of backups.

@@ -1,7 +1,7 @@
 //! Validation of the requests that start and confirm a deletion.
 
 use crate::features::deletion::{check_not_pending, epoch, is_pending};
-use crate::features::volumes::commands::{check_not_held, release};
+use crate::features::volumes::commands::{check_not_held, unbind};
 use crate::machinery::command::definition::{Action, Definition, Sender};
 use crate::machinery::ownership::stack_of;
 use crate::machinery::permissions::Subject;
@@ -151,7 +151,7 @@ pub fn start(selection: Selection, cluster: &mut ClusterState, now: Now) -> Chan
 
     volumes.retain(|volume| check_not_pending(volume, store).is_ok());
     for volume in &volumes {
-        changes.extend(release(volume, store));
+        changes.extend(unbind(volume, store));
         changes.push((Key::Leftover(Data::Volume(volume.clone())), None));
     }
 

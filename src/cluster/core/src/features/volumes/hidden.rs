@@ -259,14 +259,14 @@ impl<'a> SpecChange<'a> {
         };
         let steps = match &hidden.replacement {
             _ if data.is_remote => "repeat this change".to_owned(),
-            Some(other) if other.name == data.name => release_advice(&data.name),
+            Some(other) if other.name == data.name => unbind_advice(&data.name),
             Some(other) if data.target != *path => format!(
                 "fill the new volume with `peer volume import --node {} {} FILE`",
                 hostname_of(&data.name, self.store),
                 argument(&other.name)
             ),
             Some(other) => copy_advice(&data.name, &other.name, self.store),
-            None => release_advice(&data.name),
+            None => unbind_advice(&data.name),
         };
         format!("{problem}: keep that mount, or {stop}{steps}")
     }
@@ -407,11 +407,11 @@ fn copy_advice(from: &str, to: &str, store: &Store) -> String {
         "{verb} with `peer volume export {} | peer volume import {flags} {} -`, or {}",
         argument(from),
         argument(to),
-        release_advice(from)
+        unbind_advice(from)
     )
 }
 
-fn release_advice(volume: &str) -> String {
+fn unbind_advice(volume: &str) -> String {
     let volume = argument(volume);
     format!("give it up with `peer volume release --force {volume}`")
 }

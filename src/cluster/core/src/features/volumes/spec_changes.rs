@@ -7,7 +7,7 @@
 //! need one before its tasks start. To *release* a volume is to delete its binding. A *hold* keeps
 //! the volume's tasks stopped while its data is copied.
 
-use super::commands::release;
+use super::commands::unbind;
 use super::hidden::SpecChange;
 use crate::state::cluster::{Changes, SpecCache};
 use crate::state::io::RequestError;
@@ -97,7 +97,7 @@ pub fn release_disowned(
             .volume(name)
             .is_some_and(|binding| binding.hold.is_none())
     });
-    names.iter().flat_map(|name| release(name, store)).collect()
+    names.iter().flat_map(|name| unbind(name, store)).collect()
 }
 
 /// Returns the volumes that the slots of a service bind.

@@ -549,7 +549,8 @@ pub enum VolumeChange {
     Bind(NodeId),
     /// Deletes the whole binding, as `peer volume release` does, so that the volume's task may
     /// start empty on any node. To end only a hold, use `Resume`.
-    Release,
+    #[serde(rename = "Release")]
+    Unbind,
 }
 
 /// The result of a [`Request`].

@@ -12,12 +12,12 @@ mod deletion;
 pub(crate) mod export;
 mod list;
 pub(crate) mod provenance;
-mod release;
 pub(super) mod standby;
+mod unbind;
 
 pub use deletion::{delete, list_deletions, plan_deletion};
 pub use list::{inspect, list};
-pub use release::release;
+pub use unbind::unbind;
 
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};

@@ -19,22 +19,22 @@ use peer_operations::volumes::VolumeError;
 use peer_operations::{Snapshot, SnapshotScope};
 
 /// Handles `POST /peer/volumes/NAME/release`.
-pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
+pub async fn unbind(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let view = binding(api, &snapshot, name).await?;
     if !call.query.flag("force") {
-        check_release(api, &snapshot, view).await?;
+        check_unbind(api, &snapshot, view).await?;
     }
 
-    let mut receipt = api.agent.request(release_request(view)).await?;
-    let warning = Warning::new(WarningCode::General, release_warning(view, &snapshot));
+    let mut receipt = api.agent.request(unbind_request(view)).await?;
+    let warning = Warning::new(WarningCode::General, unbind_warning(view, &snapshot));
     receipt.warnings.push(warning);
     response::updated(receipt)
 }
 
 /// Checks that a release gives up no standby, disturbs no working task, and lets no task start on
 /// an old copy.
-async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Result<(), ApiError> {
+async fn check_unbind(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Result<(), ApiError> {
     let volume = view.binding.name.clone();
     let node = view.binding.node;
 
@@ -53,7 +53,7 @@ async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Res
 
     // The volume's tasks can still run where its data is.
     if view.is_available && is_not_drained && !is_missing {
-        return Err(VolumeError::ReleaseOfAvailable {
+        return Err(VolumeError::UnbindOfAvailable {
             volume,
             host: view.hostname.clone(),
         }
@@ -68,7 +68,7 @@ async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Res
         .map(|copy| copy.hostname)
         .collect();
     if !other_hosts.is_empty() {
-        return Err(VolumeError::ReleaseWithCopies {
+        return Err(VolumeError::UnbindWithCopies {
             volume,
             hosts: other_hosts.join(", "),
         }
@@ -78,15 +78,15 @@ async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Res
     Ok(())
 }
 
-fn release_request(view: &VolumeView) -> CoreRequest {
+fn unbind_request(view: &VolumeView) -> CoreRequest {
     CoreRequest::UpdateVolumes {
         volumes: vec![(view.binding.name.clone(), Some(view.index))],
-        change: VolumeChange::Release,
+        change: VolumeChange::Unbind,
     }
 }
 
 /// Describes the effect of a release, and how to undo it.
-fn release_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
+fn unbind_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
     let name = &view.binding.name;
     let hostname = &view.hostname;
     let effect = format!(
