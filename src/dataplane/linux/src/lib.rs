@@ -8,7 +8,7 @@
 //! - [`forwarding_probe`] defines the packets that check whether a node forwards.
 //! - [`tool`] runs `nft` and `iptables`, and [`nft_table`] keeps a table installed.
 //!
-//! The crate is empty on other systems.
+//! The crate is empty on other systems. The glossary in `ARCHITECTURE.md` defines the common terms.
 
 #![cfg(target_os = "linux")]
 #![allow(

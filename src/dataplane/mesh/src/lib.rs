@@ -18,7 +18,7 @@
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
 //!   select a replica, and `connector` reaches it, through a `tunnel` (`tunnel_stream`) if it is on
-//!   another node. `traffic` counts the results during a canary release. `https` is the *edge*: it
+//!   another node. `traffic` counts the results during a canary release. `https` is the edge: it
 //!   serves the routes on the HTTP and HTTPS ports, also beside the kernel data plane. `stack`
 //!   lists the layers that an HTTP request passes.
 //!
@@ -26,24 +26,26 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
+//!
 //! - The **route table** lists the **backends** of each published port: the replicas that are
 //!   **routable**, so that they may receive new connections.
 //! - A **frontend** is a published port, or the destination of HTTP routes. It selects backends.
 //! - A **target** is the port inside a container, or the address at which this node reaches that
 //!   port.
-//! - A **deregistered** replica has left the route table. It **drains** until its open connections
-//!   are closed or idle, and is stopped only then.
-//! - The kernel reaches a replica on another node over the **ingress network**, the built-in
-//!   cluster network. With **direct ports**, it uses the published port on that node's own address,
-//!   and that node is a **direct peer**. The userspace data plane opens a **tunnel**, a QUIC stream
-//!   to the other agent.
+//! - A deregistered replica **drains** until its open connections are closed or idle, and is
+//!   stopped only then.
+//! - The kernel reaches a replica on another node at its **ingress address** on the ingress
+//!   network. With **direct ports**, it uses the published port on that node's own address, and
+//!   that node is a **direct peer**. The userspace data plane opens a **tunnel**, a QUIC stream to
+//!   the other agent.
 //! - A **range** is a long run of consecutive published ports, which only the kernel forwards.
 //! - An **HTTP-aware** port balances each request, and not each connection.
 //! - A **private** port has the option `listen` or `allow`. Only the userspace proxy serves it.
 //! - A **flow** is the UDP traffic of one client.
 //! - A port is **blocked** if this node cannot open it, for example because another program uses
 //!   it.
-//! - During a **canary release**, the **canary** replicas run a new revision beside the **stable**
+//! - During a canary release, the **canary** replicas run a new revision beside the **stable**
 //!   ones. A port then has a **split**, which gives the canary replicas a fixed share of its
 //!   traffic.
 

@@ -1,9 +1,7 @@
 //! Load balancer: round robin, source affinity, and an optional preference for local replicas.
 //!
-//! A *backend* is a replica that may get new connections. During a canary release, a *split*
-//! divides the backends into the *canary* group, which runs the new revision, and the *stable*
-//! group. The balancer then first selects a group by weight, and applies its rules within that
-//! group.
+//! If there is a split, the balancer first selects the canary group or the stable group by weight,
+//! and applies its rules within that group.
 
 use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;

@@ -1,7 +1,7 @@
 //! Retry policy for connections and requests whose replica is unreachable.
 //!
 //! A few replicas are tried, one after another. The client then waits for a short pause or a new
-//! *route table* (the list of replicas), and all are tried again until a deadline.
+//! route table, and all are tried again until a deadline.
 
 use super::routing::{RoutingState, Selection};
 use peer_model::ids::TaskId;

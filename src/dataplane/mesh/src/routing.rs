@@ -1,10 +1,6 @@
 //! Routing state of the userspace data plane: the active route table, replica selection and
 //! connection tracking.
 //!
-//! The *route table* lists the *backends* of each *frontend*: the replicas that may get the new
-//! connections of a published port or of HTTP routes. During a canary release, a frontend has a
-//! *split*, which gives the new revision a share of the traffic.
-//!
 //! A connection is *tracked* from the selection of its replica until it ends, so that the replica
 //! is not stopped while the connection is in use.
 

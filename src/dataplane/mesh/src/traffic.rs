@@ -1,5 +1,5 @@
-//! Counters of each task's traffic on the ports and routes (*frontends*) that have a canary
-//! release. See [`peer_routing::Split`].
+//! Counters of each task's traffic on the frontends that have a canary release. See
+//! [`peer_routing::Split`].
 //!
 //! An [`Attempt`] measures one request or connection, and adds it with one atomic operation.
 //! [`crate::traffic_report`] sends the increments to the core.

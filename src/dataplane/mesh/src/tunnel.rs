@@ -8,8 +8,8 @@
 //!
 //! This is not the WireGuard or VXLAN tunnel of the cluster network.
 //!
-//! The *target* is the port inside the container. A replica that is *deregistered* gets no new
-//! connections, and *drains*: it is stopped only once its open tunnels are closed or idle.
+//! A deregistered replica gets no new connections, and is stopped only once its open tunnels are
+//! closed or idle.
 
 use super::copy::{close_gracefully, copy, reset_on_close};
 use super::local_connect::connect_local;

@@ -1,8 +1,8 @@
 //! UDP sockets to replicas, and framing of datagrams in tunnels.
 //!
-//! A *flow* is one client's traffic. It reaches another node through a *tunnel*, a QUIC stream, in
-//! which each datagram has a two-byte big-endian length prefix. A tunnel is reliable and ordered,
-//! which UDP does not require but tolerates.
+//! A flow reaches another node through a [tunnel](crate::tunnel), in which each datagram has a
+//! two-byte big-endian length prefix. A tunnel is reliable and ordered, which UDP does not require
+//! but tolerates.
 
 use super::routing::TrackedConnection;
 use peer_io_util::descriptors;

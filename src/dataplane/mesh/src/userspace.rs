@@ -4,9 +4,8 @@
 //! balances HTTP requests, by a reverse proxy ([`super::http`]). Each published UDP port has one
 //! socket ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
 //!
-//! This file starts the tasks, and accepts the *tunnels* (QUIC streams) with which other nodes
-//! reach local replicas. It also reports when a stopping replica has *drained*: all of its
-//! connections are closed or idle.
+//! This file starts the tasks, and accepts the tunnels with which other nodes reach local replicas.
+//! It also reports when a stopping replica has drained.
 
 use super::connection_limits::MAX_CONNECTIONS;
 use super::connector::Connector;

@@ -1,7 +1,4 @@
 //! Status types of the data plane, used by `peer mesh ls` and the metrics.
-//!
-//! An *HTTP-aware* port is proxied in userspace, which balances each request separately. A *range*
-//! is a long run of consecutive ports, which only the kernel forwards.
 
 use peer_model::canary::traffic::LatencyHistogram;
 use peer_model::ids::{NodeId, TaskId};

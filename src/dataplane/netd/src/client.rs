@@ -1,7 +1,4 @@
 //! The agent's connection to the network daemon.
-//!
-//! The daemon runs the *router*, a network namespace that connects this node's containers to the
-//! other nodes (*peers*). The *network table* is the router's desired state, which the agent sends.
 
 use crate::protocol::{Call, Reply};
 use peer_io_util::held_sockets::SocketHolder;

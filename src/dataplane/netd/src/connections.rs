@@ -1,7 +1,7 @@
 //! The task that watches the router's connection tracking (conntrack) table.
 //!
-//! A *backend* is the address of a task behind a virtual IP. Before a task is stopped, every node
-//! removes it from its network table, and confirms that update by its *version*. This task:
+//! Before a task is stopped, every node removes it from its network table, and confirms that update
+//! by its version. This task:
 //!
 //! - reports a version as [`NetworkEvent::Applied`] once no SYN to a removed backend is pending;
 //! - reports [`NetworkEvent::Drained`] once a task has no connection with recent traffic;
@@ -12,9 +12,6 @@
 //! A [`RemovalTracker`] decides when to send the two reports. This task reads the conntrack table
 //! only while a task drains or a removed backend has connections. Reading takes long if that table
 //! is large, so it happens on another thread.
-//!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! *agent* is the node's main process, which sends the table and receives the reports.
 //!
 //! A *dump* is one listing of the conntrack table. It is *atomic* if it cannot have missed an
 //! entry. A *connection attempt* is a SYN that has no answer yet.

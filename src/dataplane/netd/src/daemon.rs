@@ -4,8 +4,8 @@
 //! changes a link, which takes seconds on a busy machine. The DNS server and the agent's connection
 //! therefore run on a second thread, the *responder*.
 //!
-//! The agent sends the *table*: the desired addresses, routes and DNS names. A new daemon changes
-//! nothing and answers no DNS query until it has received one.
+//! The agent sends the network table. A new daemon changes nothing and answers no DNS query until
+//! it has received one.
 //!
 //! `startup` has the entry point, `agent_socket` receives the requests, and `state` handles them.
 

@@ -6,20 +6,20 @@
 //!
 //! # Terms
 //!
-//! - The *router* is a network namespace that connects this node's containers to other nodes. The
-//!   `router` module has a sketch.
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
+//!
 //! - The *network table* is the router's desired state: the other nodes (*peers*), this node's
 //!   networks, the destination of each address, and the DNS names. Each update has a *version*.
 //! - The *tunnel* is WireGuard or VXLAN between the routers of two nodes.
 //! - A *virtual IP* is a service's stable address. Its *backends* are the addresses of its tasks.
-//! - The *ingress* network carries the traffic of published ports between nodes.
 //! - A task is *drained* when it has no active connections left, so that it can be stopped.
 //!
 //! # Modules
 //!
 //! - `client` and `supervisor` run in the agent. `process` and `protocol` link the processes.
 //! - `scope` moves the daemon out of the agent's systemd unit.
-//! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
+//! - `daemon` is the main loop. `router` applies the table and has a sketch, and `host` watches the
+//!   node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
 //! - `held_ports` keeps the sockets of published ports open between two agents.

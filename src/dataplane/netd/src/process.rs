@@ -1,9 +1,8 @@
 //! The daemon as a process: its socket, the resources that outlive it, and its start and removal.
 //!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! daemon's [`Resources`] are that namespace, the DNS sockets, and a *lock* that allows only one
-//! router on the node. The agent and the daemon both hold them, and each passes them to the other's
-//! successor. The router thus exists, and DNS queries are queued, while either runs.
+//! The daemon's [`Resources`] are the router's namespace, the DNS sockets, and a *lock* that allows
+//! only one router on the node. The agent and the daemon both hold them, and each passes them to
+//! the other's successor. The router thus exists, and DNS queries are queued, while either runs.
 //!
 //! A new daemon receives the resources and its [`Settings`] on standard input, and then listens on
 //! a socket in the data directory. It sends each connection a *greeting* with the resources and its

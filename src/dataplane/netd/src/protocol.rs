@@ -4,8 +4,8 @@
 //! run the same executable, so the messages need no versioning. Only a connection's first message,
 //! which `crate::process` defines, passes between different versions.
 //!
-//! The *table* is the network table, which is the router's desired state. The daemon repeats the
-//! `version` of an update when it reports that update as applied.
+//! The daemon repeats the `version` of an update of the network table when it reports that update
+//! as applied.
 
 use crate::{ProbeResult, RouterStats};
 use peer_model::ids::{NodeId, ObjectId, TaskId};

@@ -1,15 +1,13 @@
 //! The agent's task that keeps a network daemon running and up to date.
 //!
-//! The *router* is a network namespace that connects this node's containers to other nodes. The
-//! *daemon* is the process that configures it from the *table*, its desired state. The agent and
-//! the daemon both hold the router's [`Resources`] open, so the router survives a restart of
-//! either.
+//! The agent and the daemon both hold the router's [`Resources`] open, so the router survives a
+//! restart of either.
 //!
 //! This task keeps a copy of the table and all unanswered requests, and sends them again to each
 //! new daemon. Until the agent's first update there is no copy, and the daemon keeps its own table.
 //!
-//! The agent keeps a daemon that is already running if it has the same executable and settings (its
-//! *identity*). Any other daemon serves until the agent has a table for its successor.
+//! The agent keeps a daemon that is already running if it has the same [identity](crate::process).
+//! Any other daemon serves until the agent has a table for its successor.
 
 use crate::client::Command;
 use crate::process::{Greeting, Process, Resources, SOCKET_FILE, Settings};

@@ -1,8 +1,8 @@
 //! The tunnel's device with its three implementations, and the order in which each is updated.
 //!
-//! The device's socket has a *private port*. The *port sharing rules* of `port_sharing` map it to
-//! the agent's port, which is the *shared port*. Other nodes, the *peers*, must use only the shared
-//! port, so the rules must exist before the device sends.
+//! The rules of `port_sharing` map the device's private port to the agent's port, which is the
+//! *shared port*. Peers must use only the shared port, so the rules must exist before the device
+//! sends.
 
 use crate::TunnelConfig;
 use crate::desired::DesiredState;

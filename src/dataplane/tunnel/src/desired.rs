@@ -1,6 +1,6 @@
 //! The desired state of the tunnel, and the routes and WireGuard settings that follow from it.
 //!
-//! A *peer* is another node that may use the tunnel. The *underlay* is the host's own network.
+//! Only the nodes that may use the tunnel are peers. The *underlay* is the host's own network.
 
 use crate::routes::Route;
 use crate::underlay::Underlay;

@@ -1,10 +1,9 @@
 //! The kernel's WireGuard, configured through generic netlink.
 //!
-//! [`KernelWireGuard`] caches the installed peers, and sends only the differences. A *peer* is
-//! another node.
+//! [`KernelWireGuard`] caches the installed peers, and sends only the differences.
 //!
-//! The device's socket has a *private port*, which the kernel chooses. Peers must not use it:
-//! nftables rules, the *port sharing rules*, map it to the agent's port.
+//! The kernel chooses the private port of the device's socket. Peers must not use it: the port
+//! sharing rules map it to the agent's port.
 
 use crate::link::Links;
 use crate::{DEVICE, DesiredState, PrivateKey, TunnelConfig, changed, context, removed};

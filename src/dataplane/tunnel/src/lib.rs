@@ -1,15 +1,16 @@
 //! The WireGuard or VXLAN tunnel between nodes.
 //!
-//! The tunnel's device is in the *router*, the network namespace that connects a node's bridges to
-//! other nodes, its *peers*. WireGuard runs in the kernel if the kernel supports it, and otherwise
-//! on threads of this process.
+//! The tunnel's device is in the router, and connects it to other nodes, its *peers*. WireGuard
+//! runs in the kernel if the kernel supports it, and otherwise on threads of this process.
 //!
-//! The device's UDP socket is in the host's namespace, on a private port. nftables rules, the *port
-//! sharing rules*, map that port to the agent's. They distinguish the tunnel's packets from the
-//! agent's QUIC packets by the first bytes of the payload, as `port_sharing` describes.
+//! The device's UDP socket is in the host's namespace, on a *private port*. nftables rules, the
+//! *port sharing rules*, map that port to the agent's. They distinguish the tunnel's packets from
+//! the agent's QUIC packets by the first bytes of the payload, as `port_sharing` describes.
 //!
 //! Every part caches what it has installed and applies only the difference to the desired state.
 //! After an error or a restart it first reloads that cache from the kernel.
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 
 #![cfg(target_os = "linux")]
 #![allow(

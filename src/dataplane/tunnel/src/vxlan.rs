@@ -4,8 +4,7 @@
 //! the peer's Ethernet address, and a forwarding entry maps the Ethernet address to the peer's UDP
 //! endpoint. Nothing is learned or flooded. Each peer needs an IPv4 address of its own.
 //!
-//! A *peer* is another node. The device is in the *router*, the network namespace that connects
-//! this node's containers to the peers.
+//! The device is in the router.
 
 use crate::link::{Link, Links, failed, has_code};
 use crate::{DEVICE, DesiredState, TunnelConfig, changed, context, removed};

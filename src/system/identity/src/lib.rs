@@ -9,6 +9,8 @@
 //! [`token`] defines the join token. [`data_dir`] stores the identity on disk. [`certs`] creates
 //! the certificates of the API, and [`site_certs`] reads those of routes. [`random`] reads the
 //! operating system's random number generator.
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 
 #![allow(
     clippy::disallowed_methods,

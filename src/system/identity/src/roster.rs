@@ -1,7 +1,4 @@
-//! The decision whether a credential belongs to a member.
-//!
-//! A [credential](crate::credential) is a chain of *endorsements*, newest first. Each names a node
-//! and a key, and is signed with the key of the next one.
+//! The decision whether a [credential](crate::credential) belongs to a member.
 //!
 //! The list of members is replicated, so a node's copy can be behind. A credential is accepted if
 //! its node was not removed and one of these holds:
@@ -15,8 +12,6 @@
 //! An operator can also [vouch](Roster::vouch_for) for a node that a listed worker has endorsed.
 //!
 //! Invariant: a key that is known to be removed or replaced supports no credential.
-//!
-//! A *full node* is Swarm's manager, and a *worker* is any other member.
 
 use crate::{Credential, Identity};
 use peer_model::ids::{ClusterId, NodeId};

@@ -4,8 +4,8 @@
 //! protocol then selects the next step: the hello exchange for a member, or the join server for a
 //! joining node. No application data is read before that step.
 //!
-//! A *hello* is the first data from each side, and identifies its process and protocol versions.
-//! After the exchange, the connection is a *link*, which carries messages and streams.
+//! A hello identifies each side's process and protocol versions. After the exchange, the connection
+//! is a link.
 
 use super::close_reason::{self, close};
 use super::dial::Hello;

@@ -1,14 +1,13 @@
 //! Outgoing connections to members.
 //!
-//! TLS authenticates the remote node, and then both sides send a *hello*. It has the supported
-//! protocol versions, so its encoding can never change. It also has an *instance id*, a random
-//! number for each agent process, so that restarts are detected.
+//! TLS authenticates the remote node, and then both sides send a hello. It has the supported
+//! protocol versions, so its encoding can never change. It also has an instance id, so that
+//! restarts are detected.
 //!
 //! The server checks the client's credential only after the handshake, so its hello is the result:
 //!
-//! - It accepts the client. With a common version, the connection becomes a *link*, which carries
-//!   messages and streams.
-//! - It has *banned* the client, which was removed from the cluster, and sends the record of that.
+//! - It accepts the client. With a common version, the connection becomes a link.
+//! - It has banned the client, and sends the removal record.
 //! - It *refuses* the client, because an older process runs as the same node.
 
 use super::close_reason::{self, ConnectFailure, classify};

@@ -1,13 +1,11 @@
 //! Detection of two agents that run as the same node, which happens if a data directory is copied.
 //!
-//! Each agent process is an *instance* with a random id. The one that has been running longer keeps
-//! the identity. All members apply this rule, so they agree without communicating. A member refuses
-//! a younger instance only if the older instance acknowledges a liveness check, so a node can
-//! restart on a new address.
+//! Of two instances, the one that has been running longer keeps the identity. All members apply
+//! this rule, so they agree without communicating. A member refuses a younger instance only if the
+//! older instance acknowledges a liveness check, so a node can restart on a new address.
 //!
-//! A refused agent never requests a link (a connection as a member) again. It would otherwise take
-//! over at the next restart of the original. It only sends reports, so that other nodes can show it
-//! in their status.
+//! A refused agent never requests a link again. It would otherwise take over at the next restart of
+//! the original. It only sends reports, so that other nodes can show it in their status.
 
 use super::close_reason;
 use super::links::Link;

@@ -1,7 +1,4 @@
 //! The events that the transport sends to the agent.
-//!
-//! A *link* is an authenticated connection to a member, and a *dial* is an attempt to open one. A
-//! *tunnel* is a bidirectional stream on a link.
 
 use crate::{RecvStream, SendStream};
 use peer_model::ids::NodeId;

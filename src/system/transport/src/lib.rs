@@ -1,5 +1,4 @@
-//! QUIC transport between members, on one UDP socket. An authenticated connection is a *link*, and
-//! carries messages and *tunnels* (bidirectional streams).
+//! QUIC transport between members, on one UDP socket.
 //!
 //! - The sender of a message is identified only by the credential of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
@@ -16,6 +15,8 @@
 //! arguments.
 //!
 //! # Terms
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 //!
 //! - **Peer**: the remote node. To **dial** a peer is to open a connection to that peer.
 //! - **Connection**: any QUIC connection, including an unauthenticated connection and a connection

@@ -1,4 +1,4 @@
-//! Table of links (authenticated connections) and send queues, for each remote node.
+//! Table of links and send queues, for each remote node.
 //!
 //! The table is plain data under one lock, and [`super::NetState`] operates on the table.
 //!
@@ -7,7 +7,7 @@
 //!
 //! A link that is no longer needed is closed in two steps, so that no message is lost:
 //!
-//! 1. The node that opened the link *retires* it. It sends no new message on the link, and sends an
+//! 1. The node that opened the link retires it. It sends no new message on the link, and sends an
 //!    empty datagram once per second.
 //! 2. The other node receives that datagram and retires the link too. It closes the link once the
 //!    link has been idle for `Timing::linger`. All its messages are acknowledged by then.

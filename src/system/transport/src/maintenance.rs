@@ -1,7 +1,7 @@
-//! Periodic maintenance of the links, the authenticated connections to members.
+//! Periodic maintenance of the links.
 //!
-//! A link that is no longer needed is first *retired*, so that it gets no new messages, and later
-//! closed. If a peer has stopped responding, a probe tests whether its port is closed.
+//! A link that is no longer needed is first retired, and later closed. If a peer has stopped
+//! responding, a probe tests whether its port is closed.
 
 use super::links::Link;
 use super::state::NetState;

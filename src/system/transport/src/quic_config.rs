@@ -1,7 +1,7 @@
 //! QUIC parameters. Unauthenticated clients get minimal limits, which are raised after they
 //! authenticate as members.
 //!
-//! A member's *messages* use unidirectional streams, and its *tunnels* are bidirectional streams.
+//! A member's messages use unidirectional streams, and its tunnels use bidirectional ones.
 
 use super::{Timing, send_buffer};
 use peer_identity::Identity;

@@ -1,4 +1,4 @@
-//! Fair access to the send buffer of a link (a connection to a member).
+//! Fair access to the send buffer of a link.
 //!
 //! All streams of a QUIC connection share one buffer. When a full buffer gets room, quinn wakes every
 //! blocked stream, and the first one takes all of it. A few downloads could therefore delay messages

@@ -1,9 +1,5 @@
 //! Shared state of [`super::Net`] and its tasks.
 //!
-//! A *link* is an authenticated connection to a member (a *peer*), and a *dial* is an attempt to
-//! open one. A link is *retired* when it is no longer needed, and then only finishes its streams.
-//! The *roster* lists the key and the role of each member, and the removed (*banned*) nodes.
-//!
 //! This module registers and removes links. `outgoing` selects the link for a message or a tunnel,
 //! `dials` starts and ends dials, and `roster` authorizes members. All decisions about a peer are
 //! made under one lock, and their events are emitted in the same order.

@@ -1,4 +1,4 @@
-//! The two halves of a *tunnel*: a bidirectional stream on a *link*, the connection to a member.
+//! The two halves of a tunnel.
 //!
 //! quinn does not report whether a connection has open streams. Each half therefore holds a
 //! [`LinkUse`], which keeps the link from being closed as unused.

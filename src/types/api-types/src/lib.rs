@@ -12,6 +12,8 @@
 //! - **Programs match on [`ErrorCode`] and [`WarningCode`]**, never on the text of a message.
 //!
 //! These types do not validate a spec. The server does that in `peer-model`.
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 
 #![warn(missing_docs)]
 

@@ -5,9 +5,6 @@
 //!
 //! A *former node* is a node of the cluster that the backup was made from. The restored cluster has
 //! new nodes, which can inherit their settings.
-//!
-//! The [crate's documentation](crate#terms) defines *revision*, *binding*, *ingress network*, *full
-//! node* and *worker*.
 
 use crate::alerts::Receiver;
 use crate::audit::Actor;

@@ -1,7 +1,7 @@
 //! Entries, positions and messages of the command log.
 //!
 //! The *command log* is the one sequence of decisions that the voters keep. An *entry* holds the
-//! changes of one *command*, such as an operator's request, and the reply to it. The crate
+//! changes of one command, such as an operator's request, and the reply to it. The crate
 //! `peer-command-log` has the protocol. It treats commands, changes and replies as opaque bytes.
 
 use crate::ids::{CommandId, NodeId};

@@ -1,8 +1,7 @@
 //! Interface between the executor and a container engine: operations and events as plain data.
 //!
 //! The *executor* is the state machine that decides how to run a node's tasks. The drivers that
-//! execute its operations on an engine, such as Docker, are in `peer-engine`. Each successive
-//! container of a task is an *attempt*.
+//! execute its operations on an engine, such as Docker, are in `peer-engine`.
 
 mod observed;
 mod plan;

@@ -3,9 +3,7 @@
 //! In a build without debug assertions, [`is_injected`] is a constant `false` and the compiler
 //! removes the buggy code. In other builds, only tests and the simulator call [`inject`].
 //!
-//! A voter *promises* a candidate to accept no lower ballot, and then *grants* it the lease for a
-//! few seconds. `docs/internals/consensus.md` has these rules. The glossary in `ARCHITECTURE.md`
-//! defines the terms that the [crate's documentation](crate#terms) does not.
+//! `docs/internals/consensus.md` has the rules for a voter's promises and grants.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,8 +1,8 @@
 //! Records and settings of the cluster network, which connects the containers of all nodes.
 //!
-//! On each node, a network is a bridge. The node's *router*, a network namespace, connects those
-//! bridges to other nodes. A *standalone container* is one that is not a task. It gets its address
-//! from a *block*: a small part of the subnet that one node may use without the leader.
+//! On each node, a network is a bridge. The node's router connects those bridges to other nodes. A
+//! *standalone container* is one that is not a task. It gets its address from a *block*: a small
+//! part of the subnet that one node may use without the leader.
 //!
 //! Operators create networks, which are [`Object`]s, and set the [`NetworkSettings`]. The leader
 //! allocates a [`Subnet`] to each network, [`VirtualIps`] to each service, [`NodeBlocks`] to each

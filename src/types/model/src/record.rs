@@ -12,17 +12,16 @@
 //! # Other keys
 //!
 //! All other records are merged: every node keeps the version with the highest stamp, and a
-//! *tombstone* marks a key as deleted.
+//! tombstone marks a key as deleted.
 //!
 //! - A key of a *node* gets its values only from that node, with the current time and no term.
-//! - A key of the *leader* is written under its term (the number of its election), so a later
-//!   leader's version wins.
+//! - A key of the *leader* is written under its term, so a later leader's version wins.
 //! - The remaining keys are unique and their records are immutable, so any node may write them.
 //!
 //! # Logs
 //!
-//! The merged records that one run of an agent has written form a numbered sequence, its *log*.
-//! That is not the command log. The run is called a *generation*.
+//! The merged records that one generation of an agent has written form a numbered sequence, its
+//! *log*. That is not the command log.
 //!
 //! [`Writer`]: crate::wire::envelope::Writer
 

@@ -5,9 +5,6 @@
 //!
 //! The content of a secret or config is sealed before it is stored in a record. `Debug` output
 //! never includes content.
-//!
-//! A *sealed* value is encrypted with a key that is derived from the cluster key. Only full nodes
-//! have that key.
 
 mod references;
 

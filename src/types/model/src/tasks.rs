@@ -1,5 +1,5 @@
-//! Tasks and their status. A task runs one revision (version of the spec) of a service on one node.
-//! It fills a *slot*, which is one replica's position in the service.
+//! Tasks and their status. A task runs one revision of a service on one node. It fills a *slot*,
+//! which is one replica's position in the service.
 //!
 //! This follows Swarm's task model (moby/swarmkit, `design/task_model.md`): the desired state and
 //! the observed state are separate, and both only move forward.

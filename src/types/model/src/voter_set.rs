@@ -1,7 +1,7 @@
 //! The voter set: the nodes that elect the leader.
 //!
-//! A *term* is the ballot that elected a leader. The *epoch* counts the times that an operator has
-//! forced a new voter set after the loss of a majority.
+//! The *epoch* counts the times that an operator has forced a new voter set after the loss of a
+//! majority.
 
 use crate::ids::NodeId;
 use crate::record::Term;

@@ -12,8 +12,8 @@
 //! entries, deletes those that the tracker returns, and sends the reports. One such listing is a
 //! *dump*. It is *atomic* if it cannot have missed an entry.
 //!
-//! The *routing mesh* forwards published ports, in the node's own network namespace. The *router*
-//! is a separate namespace, which forwards the virtual IPs of services.
+//! The routing mesh forwards published ports in the node's own network namespace. The router
+//! forwards the virtual IPs of services in a separate one.
 
 #[cfg(test)]
 mod tests;

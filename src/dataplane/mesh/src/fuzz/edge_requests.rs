@@ -1,6 +1,4 @@
 //! Fuzz entry points for the edge's handling of a request's host, path and forwarding headers.
-//!
-//! The *edge* is the proxy that serves the routes on the HTTP and HTTPS ports.
 
 use crate::http::{FORWARDED_FOR, remove_forged, validate_request};
 use crate::https::forwarded;

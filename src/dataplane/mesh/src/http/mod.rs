@@ -1,5 +1,4 @@
-//! HTTP reverse proxy for routes, and for *HTTP-aware* published ports, which balance each request
-//! and not each connection.
+//! HTTP reverse proxy for routes, and for HTTP-aware published ports.
 //!
 //! A replica is stopped only when nothing is open on it. Here, that is decided per request:
 //!

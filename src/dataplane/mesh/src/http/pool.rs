@@ -1,9 +1,8 @@
 //! Pool of reusable HTTP connections to replicas.
 //!
 //! An idle connection stays in the pool only while the route table lists its replica for its
-//! *frontend*, the published port or HTTP route that it serves. The check and the insertion happen
-//! under the pool's lock, and the pool is pruned after every route table change. No connection to a
-//! removed replica can therefore remain.
+//! frontend. The check and the insertion happen under the pool's lock, and the pool is pruned after
+//! every route table change. No connection to a removed replica can therefore remain.
 //!
 //! A connection serves one client connection at a time. See [`lease`] for h2c (HTTP/2 without TLS).
 //!

@@ -5,8 +5,8 @@
 //! the socket, which can be long after hyper has dropped its body.
 //!
 //! The [`Pressure`] shows how full that budget is. Under pressure, new requests wait in a queue. A
-//! connection is *evicted* (reset) if it stalls or cancels too many requests. The *edge*, the proxy
-//! on the HTTP and HTTPS ports, also evicts connections to make room for others.
+//! connection is *evicted* (reset) if it stalls or cancels too many requests. The edge also evicts
+//! connections to make room for others.
 //!
 //! A response that waits for its replica is not [delayed](super::stall), so long polls and idle
 //! streams have no timeout here. The exception is a client that has sent its FIN. It has probably

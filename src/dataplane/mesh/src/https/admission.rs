@@ -1,5 +1,5 @@
-//! The list of the connections to the *edge*, this node's proxy on the HTTP and HTTPS ports. It
-//! limits the connections of each source, and *evicts* (resets) some when a port is nearly full.
+//! The list of the connections to the edge. It limits the connections of each source, and
+//! [evicts](crate::http::usage) some when a port is nearly full.
 //!
 //! An eviction ranks all connections, and resets the first few. A request therefore never touches
 //! the shared list, and the cost of a ranking is spread over many new connections.

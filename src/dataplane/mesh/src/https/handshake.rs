@@ -1,10 +1,10 @@
-//! The steps of a connection to the *edge* (the proxy for HTTP routes) before its first request.
+//! The steps of a connection to the edge before its first request.
 //!
-//! 1. Read the PROXY header of a *trusted proxy*, a load balancer that may report its client's
-//!    address. This comes first, because the next step needs that address.
+//! 1. Read the PROXY header of a [trusted proxy](super). This comes first, because the next step
+//!    needs the client's address.
 //! 2. Apply the limit on the connections of one address.
-//! 3. On HTTPS, perform the TLS handshake. A *worker* node without the host's key instead relays
-//!    the connection to a *full node*, which has all keys.
+//! 3. On HTTPS, perform the TLS handshake. A worker without the host's key instead relays the
+//!    connection to a full node, which has all keys.
 
 use super::admission::Admission;
 use super::proxy_header::{self, ClientAddresses};

@@ -3,8 +3,8 @@
 //! A connection passes [`admission`], [`proxy_header`] and [`tls`], and is then served by the HTTP
 //! reverse proxy. [`request`] selects the route of each request, and [`layers`] apply it.
 //!
-//! A *worker* is a node that only runs tasks, and may have no key for the host. It then uses
-//! [`relay`] to pass the encrypted connection to a *full node*, which has the cluster's keys.
+//! A worker may have no key for the host. It then uses [`relay`] to pass the encrypted connection
+//! to a full node, which has the cluster's keys.
 //!
 //! A *trusted proxy* is a load balancer in front of the edge, which may report its client's
 //! address. Invariant: only the peer of a TCP connection can be one. An address from a PROXY header

@@ -1,7 +1,5 @@
-//! The lookup of a request's route on the *edge*, this node's proxy on the HTTP and HTTPS ports. It
-//! decides what [`super::layers`] do with the request.
-//!
-//! A *trusted proxy* is a load balancer in front of the edge whose forwarding headers count.
+//! The lookup of a request's route on the edge. It decides what [`super::layers`] do with the
+//! request.
 //!
 //! The route is looked up for each request, and a request in progress keeps the one that it found.
 //! A change of a route therefore closes no connection and no stream.

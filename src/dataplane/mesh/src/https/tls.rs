@@ -1,4 +1,4 @@
-//! The TLS handshake and the certificates of the *edge*, this node's proxy for HTTP routes.
+//! The TLS handshake and the certificates of the edge.
 //!
 //! The client's first message, the *hello*, names the host. It is read before a configuration is
 //! chosen, so that a worker node without the host's key can still relay the whole stream.

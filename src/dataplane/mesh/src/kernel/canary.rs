@@ -1,5 +1,4 @@
-//! Traffic counts and UDP flows of the ports that have a canary release, in which the *canary*
-//! replicas run the new revision.
+//! Traffic counts and UDP flows of the ports that have a canary release.
 //!
 //! TCP connection *attempts*, refusals and unfinished connections come from nftables counters.
 //! Replacing the table restarts them, so they are read just before that. The counters of a previous
@@ -8,8 +7,7 @@
 //! No packet shows that an attempt was never answered, so those attempts come from conntrack.
 //!
 //! A canary replica is *withdrawn* when the rules no longer send it any traffic, as after an abort.
-//! Its UDP *flows* (the conntrack entries of its clients) are then deleted, so that the clients
-//! move.
+//! The conntrack entries of its UDP flows are then deleted, so that the clients move.
 
 use super::rules::{CountedGroup, Rules};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};

@@ -1,8 +1,5 @@
 //! Detection of firewalls that block direct ports between nodes.
 //!
-//! With *direct ports*, this node forwards a client to the same published port on the replica's
-//! node, a *direct peer*.
-//!
 //! A direct peer is suspected when a client's connection attempt to it is unanswered. The agent
 //! then connects to the same port itself, and repeats that for as long as it fails. A working port
 //! is never probed continuously, because each probe is a connection to a replica. UDP has no

@@ -6,8 +6,7 @@
 //! its jump back to the top. Such changes can delay mesh traffic until the next check, but cannot
 //! move this rule ahead of the operator's rules.
 //!
-//! The *mesh* forwards published ports, and sets `MARK` on their connections. The *engine* is
-//! Docker.
+//! The mesh sets `MARK` on the connections that it forwards.
 
 use peer_linux::conntrack::MARK;
 use peer_linux::tool::{ToolError, run};

@@ -8,7 +8,6 @@
 //! The gate comes before the engine's translation too, so it also covers host-mode ports.
 //!
 //! An *entrance* is an interface and a local address at which packets from other machines arrive.
-//! The *generation* is the kernel's counter of changes to all nftables rules.
 
 mod watch;
 

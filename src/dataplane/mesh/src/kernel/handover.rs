@@ -7,9 +7,8 @@
 //!
 //! This takes no traffic from an unrelated program, because Swarm's rule has already taken it.
 //!
-//! The *mesh* is peer's forwarding of published ports. Its *userspace data plane* binds their
-//! sockets, and a port normally gets a kernel rule only once it is bound. A port's *owner* is the
-//! cluster that should serve it.
+//! The userspace data plane binds the sockets of published ports, and a port normally gets a kernel
+//! rule only once it is bound. A port's *owner* is the cluster that should serve it.
 
 use super::rules::Rules;
 use crate::swarm_rules::{ingress_port, list_nat_rules, served_by_swarm_reason};

@@ -1,9 +1,6 @@
 //! Parser for the output of `nft -j list table`, described in libnftables-json(5).
 //!
 //! It reads back the parts of the table that `rules` renders, and skips all other objects.
-//!
-//! A *target* is an address to which a rule translates connections. An *ingress address* is the one
-//! at which other nodes reach a local replica.
 
 use super::rules::{INGRESS_PORTS, Target};
 use peer_model::spec::Protocol;

@@ -1,11 +1,10 @@
 //! Kernel data plane, based on nftables DNAT and connection tracking (conntrack).
 //!
 //! The kernel forwards connections on a published port to local and remote replicas without
-//! involving this process. It reaches a remote replica through the ingress network, the built-in
-//! network between nodes. Except for a long range of ports, the userspace listener for the same
-//! port is always open, and handles the connections that the rules do not match. The rules remain
-//! when the agent exits. After a restart, the agent replaces them once it has a route table, the
-//! list of the replicas behind each port.
+//! involving this process. It reaches a remote replica through the ingress network. Except for a
+//! long range of ports, the userspace listener for the same port is always open, and handles the
+//! connections that the rules do not match. The rules remain when the agent exits. After a restart,
+//! the agent replaces them once it has a route table.
 //!
 //! Conntrack is used to uphold the mesh's invariants:
 //!

@@ -5,8 +5,8 @@
 //! periodically.
 //!
 //! The *nftables generation* is the kernel's counter of changes to all rules. A *dump* is a listing
-//! of conntrack entries. A *target* is an address to which a rule translates connections. For a
-//! *range* of published ports, one target with the first port stands for all of them.
+//! of conntrack entries. For a range of published ports, one target with the first port stands for
+//! all of them.
 
 use super::error::SyncError;
 use super::ranges::TargetIndex;

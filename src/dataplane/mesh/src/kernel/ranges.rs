@@ -3,8 +3,6 @@
 //! A range is one entry of the route table, under its first port. Its chain translates only the
 //! address, because nftables cannot add an offset to a port. No failed bind reveals a conflict with
 //! another program, so the chain skips the listening ports that `/proc/net` shows.
-//!
-//! A *target* is the address and port of a replica, to which a rule translates connections.
 
 mod host_sockets;
 

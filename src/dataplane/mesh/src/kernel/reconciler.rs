@@ -1,19 +1,18 @@
-//! The task that keeps the nftables rules and the conntrack table in line with the *route table*,
-//! which lists the replicas behind each published port.
+//! The task that keeps the nftables rules and the conntrack table in line with the route table.
 //!
 //! A replica is stopped only after two events from this task:
 //!
 //! - [`MeshEvent::Applied`]: a table's rules are installed, and no connection attempt is pending to
-//!   a removed *target* (an address to which the rules translate connections).
+//!   a removed target.
 //! - [`MeshEvent::Drained`]: the replica's connections have had no recent traffic.
 //!
 //! While an event is outstanding, the task polls conntrack, and a [`RemovalTracker`] decides from
-//! each *dump* (listing) of its entries. Both events also wait for the userspace data plane, which
-//! binds each single port and serves the connections that no rule matches.
+//! each [dump](super::netfilter) of its entries. Both events also wait for the userspace data
+//! plane, which binds each single port and serves the connections that no rule matches.
 //!
 //! The task also repairs rules that another program has changed, deletes obsolete conntrack
-//! entries, and reports the *blocked* ports, which this node cannot open. After a restart, it
-//! briefly keeps the previous process's rules, the *adopted* ones.
+//! entries, and reports the blocked ports. After a restart, it briefly keeps the previous process's
+//! rules, the *adopted* ones.
 //!
 //! This module has the state and the event loop. `install` writes and repairs the rules, and
 //! `polling` sends the two events. `canary_traffic` and `unanswered` measure the connections.

@@ -1,8 +1,4 @@
-//! Generator of the nftables table `ip peer`, as a pure function of the *route table*, which lists
-//! the replicas behind each published port.
-//!
-//! A *target* is the address and port to which a rule translates a connection (DNAT). The *ingress
-//! network* is the built-in network between nodes, on which a replica has an *ingress address*.
+//! Generator of the nftables table `ip peer`, as a pure function of the route table.
 //!
 //! The table has one chain for each published port that the kernel forwards. It also connects the
 //! ingress network to the local replicas, and keeps everything else away from that network. It
@@ -11,13 +7,13 @@
 //!
 //! A range of ports has one chain too. It has no listener, so only the kernel forwards it.
 //!
-//! With *direct ports*, a connection to a remote replica skips the ingress network, and goes to the
-//! same published port on that replica's node, a *direct peer*. That node recognizes the sender's
-//! address and selects one of its own replicas. A range never uses direct ports, because a program
-//! on that node may listen on one of its ports. Neither does UDP.
+//! With direct ports, a connection to a remote replica skips the ingress network, and goes to the
+//! same published port on the direct peer. That node recognizes the sender's address and selects
+//! one of its own replicas. A range never uses direct ports, because a program on that node may
+//! listen on one of its ports. Neither does UDP.
 //!
-//! During a canary release, a port has a *split*: its chain has one rule for each [`Group`] of
-//! replicas, the old revision's and the new one's.
+//! The chain of a port with a split has one rule for each [`Group`] of replicas, the old revision's
+//! and the new one's.
 //!
 //! | Object | Purpose |
 //! |---|---|

@@ -1,7 +1,4 @@
 //! The groups of replicas of a port whose service has a canary release.
-//!
-//! The *canary* group runs the new revision, and the *stable* group the old one. The port's *split*
-//! gives the canary group a percentage of the connections.
 
 use super::rules::dnat_target;
 use peer_model::ids::TaskId;

@@ -4,18 +4,16 @@
 //! that replica is gone. The kernel drops the entry of a refused attempt only if the entry never
 //! saw a reply. Deleting the entry lets the client's next attempt reach another replica.
 //!
-//! A *target* here is the address and port to which a rule translates a connection. An entry is
-//! *stuck* if its connection makes no progress. A *dump* is one listing of entries.
+//! An entry is *stuck* if its connection makes no progress.
 //!
 //! There are three kinds of deletion:
 //!
-//! - [`StaleEntryCleaner::delete_dead`] runs once for each new route table (the list of the
-//!   replicas behind each port). It covers the containers that have just stopped and the nodes that
-//!   have just gone down.
+//! - [`StaleEntryCleaner::delete_dead`] runs once for each new route table. It covers the
+//!   containers that have just stopped and the nodes that have just gone down.
 //! - [`StaleEntryCleaner::delete_stale`] runs repeatedly. It covers the entries of removed targets
 //!   as their connections end, and those that become stuck on a node that is down.
-//! - [`StaleEntryCleaner::delete_private`] covers the ports that have become *private*: a `listen`
-//!   or `allow` option limits their clients, so the kernel no longer forwards them.
+//! - [`StaleEntryCleaner::delete_private`] covers the ports that have become private, which the
+//!   kernel no longer forwards.
 
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};

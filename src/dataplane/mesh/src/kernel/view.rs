@@ -1,8 +1,6 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 //!
-//! A *backend* is a replica behind a published port, and a rule's *targets* are the addresses to
-//! which it sends connections. A replica is *routable* while it may get new connections. After that
-//! it is *deregistered*, and is shown as draining until its connections have ended.
+//! A deregistered replica is shown as draining until its connections have ended.
 
 use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};

@@ -1,16 +1,11 @@
-//! The task that opens and closes the sockets of published ports and of the *edge*, the proxy for
-//! HTTP routes on the HTTP and HTTPS ports.
+//! The task that opens and closes the sockets of published ports and of the edge.
 //!
-//! For each new *route table* (the replicas behind each port), it switches the routing, and then
-//! updates the sockets. It reports the table as applied once the connections that were routed with
-//! earlier tables have connected.
+//! For each new route table, it switches the routing, and then updates the sockets. It reports the
+//! table as applied once the connections that were routed with earlier tables have connected.
 //!
 //! [`desired_sockets`] computes where each port should listen, and `socket_set` opens those
 //! sockets. `accept` serves them, and passes each connection to its proxy. `problems` reports the
 //! ports that clients cannot reach.
-//!
-//! An *inherited* socket comes from the previous agent process. A port is *blocked* if this node
-//! cannot open it.
 
 mod accept;
 mod desired;

@@ -1,8 +1,8 @@
 //! Detection and reporting of the ports that some or all clients cannot reach.
 //!
-//! An address of a port is *taken* if another program listens there. The ports of the *edge*, the
-//! proxy for HTTP routes, have a report of their own. After a migration, a UDP port also has a
-//! problem while its clients' conntrack entries (*flows*) still lead to Swarm.
+//! An address of a port is *taken* if another program listens there. The ports of the edge have a
+//! report of their own. After a migration, a UDP port also has a problem while the conntrack
+//! entries of its flows still lead to Swarm.
 
 use super::socket_set::Addresses;
 use super::{Listeners, Ranges};

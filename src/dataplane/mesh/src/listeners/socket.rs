@@ -1,7 +1,7 @@
 //! One bound socket of a published port.
 //!
-//! The *network daemon* is a separate process. It keeps a copy of each socket's descriptor, so that
-//! the port stays open while the agent restarts.
+//! The [network daemon](super::socket_set) keeps a copy of each socket's descriptor, so that the
+//! port stays open while the agent restarts.
 
 use crate::copy::configure_socket;
 use crate::udp;

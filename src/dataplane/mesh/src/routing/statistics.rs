@@ -1,8 +1,7 @@
 //! The counters of the userspace data plane's ports and replicas, and the view of them that the API
 //! shows.
 //!
-//! A *frontend* is a published port, or the destination of HTTP routes. During a canary release it
-//! has a *split* between the old and the new revision, and each replica's traffic is counted too.
+//! While a frontend has a split, each replica's traffic is counted too.
 
 use super::{Inner, RoutingState};
 use crate::traffic::TaskCounters;

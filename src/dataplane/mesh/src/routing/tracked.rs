@@ -1,8 +1,7 @@
 //! Connections and requests that count as open on their replica.
 //!
-//! A replica that has left the route table *drains*: it is stopped only once its connections are
-//! closed or idle. A connection is also counted for its *frontend*, the published port or HTTP
-//! route destination through which it came.
+//! A replica that has left the route table is stopped only once its connections are closed or idle.
+//! A connection is also counted for the frontend through which it came.
 
 use super::{DRAIN_IDLE_TIME, PortCounters, RoutingState, is_routable};
 use peer_model::ids::TaskId;

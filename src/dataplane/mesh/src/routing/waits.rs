@@ -1,7 +1,7 @@
 //! Futures that complete when a later route table requires a connection to end.
 //!
-//! The *route table* lists the replicas (*backends*) of each port, the nodes that are down, and the
-//! clients that each port admits. A *target* is a port inside a container.
+//! Besides the backends, the route table lists the nodes that are down, and the clients that each
+//! port admits.
 
 use super::RoutingState;
 use peer_model::ids::TaskId;

@@ -1,8 +1,7 @@
-//! The task of one UDP *flow*, the traffic of one client. It selects a replica and relays the
-//! datagrams in both directions.
+//! The task of one UDP flow. It selects a replica and relays the datagrams in both directions.
 //!
-//! A replica on another node is reached through a *tunnel*, a QUIC stream to that node's agent. If
-//! the replica is *deregistered* (gets no new traffic), the flow ends as soon as it is idle.
+//! A replica on another node is reached through a [tunnel](crate::tunnel). If the replica is
+//! deregistered, the flow ends as soon as it is idle.
 
 use super::FlowKey;
 use super::limits::{FlowSlot, QueuedDatagram};

@@ -1,7 +1,7 @@
 //! The node-wide limits on UDP flows and on their queued datagrams.
 //!
-//! A *flow* is the exchange between one client and one replica. It holds a *slot* while it exists.
-//! To *evict* a flow is to end it early, so that a new one can start.
+//! A flow holds a *slot* while it exists. To *evict* a flow is to end it early, so that a new one
+//! can start.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The state of the daemon's main loop, and its handling of the agent's requests.
 //!
-//! The agent sends the *table*: the addresses, routes and DNS names that this node's router should
-//! have. Each update of the table has a *version*, and passes through three stages:
+//! The agent sends the network table. Each update of the table has a version, and passes through
+//! three stages:
 //!
 //! 1. `handle` changes the table in memory, and marks the affected parts of the router.
 //! 2. [`Daemon::sync`] updates the kernel. If that fails, the main loop calls it again later.
@@ -13,8 +13,6 @@
 //!
 //! This file also answers the agent's calls (connect a network, probe the other nodes, read the
 //! counters), and reports the node's routes and problems to it.
-//!
-//! The *router* is the network namespace that connects this node's containers to other nodes.
 
 use super::agent_socket::Input;
 use crate::client::CONNECT_TIMEOUT;

@@ -1,11 +1,10 @@
 //! The DNS server for a node's containers.
 //!
-//! The server listens inside the *router*, the network namespace that connects this node's
-//! containers to other nodes. There, the source address identifies the container.
-//! [`peer_network::dns::answer`] decides each response from the network *table*, which has the
-//! names of the services and tasks. Queries for outside names go to an *upstream* server: one of
-//! the node's or the container's own. They are sent from the node's namespace, where a resolver on
-//! a loopback address is reachable.
+//! The server listens inside the router. There, the source address identifies the container.
+//! [`peer_network::dns::answer`] decides each response from the network table, which has the names
+//! of the services and tasks. Queries for outside names go to an *upstream* server: one of the
+//! node's or the container's own. They are sent from the node's namespace, where a resolver on a
+//! loopback address is reachable.
 //!
 //! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
 //! are limited. A container that exceeds a limit displaces only its own queries or connections.

@@ -1,7 +1,7 @@
 //! The part of the DNS server that decides each response, for both UDP and TCP.
 //!
-//! The network *table* has the cluster's names and its containers' addresses. Other names are
-//! forwarded to an *upstream* DNS server.
+//! The network table has the cluster's names and its containers' addresses. Other names are
+//! forwarded to an [upstream](super) DNS server.
 //!
 //! [`Resolver::resolve`] never waits. It *defers* a query that must be forwarded, or whose client
 //! is not in the table yet, and [`Resolver::resume`] completes it.

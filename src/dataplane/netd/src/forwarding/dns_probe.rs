@@ -1,9 +1,9 @@
 //! Detection of a firewall that drops the containers' DNS queries.
 //!
-//! The DNS server is in the *router*, the network namespace behind the containers' bridges. A query
-//! crosses its bridge on the way there, so the node's rules for forwarded packets apply to it. The
-//! probe is a datagram to port 53 in the other direction. A container that is no DNS server refuses
-//! it with an ICMP error, which shows that the probe has arrived.
+//! The DNS server is in the router, behind the containers' bridges. A query crosses its bridge on
+//! the way there, so the node's rules for forwarded packets apply to it. The probe is a datagram to
+//! port 53 in the other direction. A container that is no DNS server refuses it with an ICMP error,
+//! which shows that the probe has arrived.
 
 use super::probe::PROBE_TIMEOUT;
 use crate::Context;

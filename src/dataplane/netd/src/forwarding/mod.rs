@@ -1,13 +1,12 @@
 //! Checks that this node forwards its containers' packets.
 //!
-//! A node's *router* is the network namespace that connects its containers to other nodes. The
-//! [probes between nodes](crate::probe) end there, but a container's packets also cross the node's
-//! own namespace, with its bridges, routes and firewall. These checks send probes from the router
-//! across that namespace, so they fail whatever the cause is:
+//! The [probes between nodes](crate::probe) end in the router, but a container's packets also cross
+//! the node's own namespace, with its bridges, routes and firewall. These checks send probes from
+//! the router across that namespace, so they fail whatever the cause is:
 //!
-//! - The *loop* is a TCP connection to the node's address on the ingress network, which carries
-//!   published ports. The node translates it like a connection to such a port, and forwards it back
-//!   to the router. It needs no container.
+//! - The *loop* is a TCP connection to the node's address on the ingress network. The node
+//!   translates it like a connection to a published port, and forwards it back to the router. It
+//!   needs no container.
 //! - A probe of a local container goes across its bridge, or through its ingress address.
 //! - The [`dns_probe`] goes across a container's bridge too, but is a datagram.
 //!

@@ -1,10 +1,7 @@
 //! TCP probes that cross the node's own namespace as the containers' packets do.
 //!
-//! A probe starts in the *router*, the network namespace that connects this node's containers to
-//! other nodes. If it is lost, connections from the node itself show whether the node's forwarding
-//! or the container is at fault.
-//!
-//! The *ingress* link connects the router to the node, and carries the traffic of published ports.
+//! A probe starts in the router. If it is lost, connections from the node itself show whether the
+//! node's forwarding or the container is at fault.
 
 use super::ports::Candidates;
 use crate::Context;

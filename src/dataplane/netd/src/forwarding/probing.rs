@@ -1,9 +1,8 @@
 //! The probes of one round: the choice of the containers, and the search for a port that the node's
 //! firewall allows.
 //!
-//! The probes start in the *router*, the network namespace that connects this node's containers to
-//! other nodes. They go to the local containers, and through the node's published ports back to the
-//! router. The latter is the *loop*.
+//! The probes start in the router. They go to the local containers, and through the node's
+//! published ports back to the router. The latter is the [loop](super).
 
 use super::check::Check;
 use super::engine_rules::Bridge;

@@ -1,8 +1,5 @@
 //! Probes of the data path to other nodes, which find unreachable peers and reduced path MTUs.
 //!
-//! A *peer* is another node on the cluster network. A node's *router* is the network namespace that
-//! contains its end of the tunnel.
-//!
 //! A probe is an ICMP echo request from this node's router to a peer's router. It takes the same
 //! path as the containers' packets, and the peer's kernel answers it. The agents' own connections
 //! can work while this path does not, for example behind a firewall that inspects UDP.

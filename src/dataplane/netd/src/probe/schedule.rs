@@ -1,7 +1,7 @@
 //! The state machine that decides which probes to send, and evaluates the replies.
 //!
-//! A probe is a packet through the tunnel to another node (a *peer*). It shows whether that peer is
-//! reachable, and how large a packet may be on the way there (the path MTU).
+//! A probe shows whether a peer is reachable, and how large a packet may be on the way there (the
+//! path MTU).
 //!
 //! Time is counted in ticks, and a peer is unreachable only after a number of unanswered probes.
 //! A stalled process therefore causes no false alarm. The durations in the comments assume five

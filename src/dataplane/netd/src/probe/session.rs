@@ -1,9 +1,8 @@
 //! A session, which sends the probes that its [`Schedule`] selects, and passes the replies back to
 //! it.
 //!
-//! A *probe* is a packet through the tunnel to another node, a *peer*. The schedule counts time in
-//! *ticks*. It is *idle* while there is no container traffic and all peers respond, and then
-//! receives no timer ticks.
+//! The schedule counts time in ticks. It is idle while there is no container traffic and all peers
+//! respond, and then receives no timer ticks.
 
 use super::TRAFFIC_CHECK_TICKS;
 use super::schedule::{Budget, Probe, Schedule};

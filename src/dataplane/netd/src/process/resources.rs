@@ -1,7 +1,6 @@
 //! The kernel objects that outlive the agent and the daemon, and the lock that allows one router.
 //!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! agent and the daemon both hold these objects open, and each passes them to the other's
+//! The agent and the daemon both hold these objects open, and each passes them to the other's
 //! successor.
 
 use super::{POLL_INTERVAL, PROCESS_TIMEOUT};

@@ -2,9 +2,8 @@
 //!
 //! Without it, a container keeps sending to the address's previous owner for up to a minute.
 //!
-//! The *router* is the network namespace that connects this node's bridges to other nodes. An
-//! address moves behind it when, for example, a local container's address goes to a task on another
-//! node.
+//! An address moves behind the router when, for example, a local container's address goes to a task
+//! on another node.
 
 use super::links::mac_address;
 use peer_linux::namespace::Namespace;

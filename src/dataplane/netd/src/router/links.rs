@@ -1,8 +1,7 @@
 //! The router's links to the bridges and to the node, and its routes outside the tunnel.
 //!
-//! The *router* is the network namespace that connects this node's bridges to other nodes. The
-//! *host* is the node's own namespace. The *ingress* link connects the two, and carries the traffic
-//! of published ports. The [parent module](super) has a sketch.
+//! The *host* is the node's own namespace. The *ingress* link connects it to the router, and
+//! carries the traffic of published ports. The [parent module](super) has a sketch.
 //!
 //! Each link is a veth pair. The end in the router has an alias that describes its addresses. The
 //! alias is set last, so a pair with the expected alias is complete, and any other is replaced.

@@ -1,9 +1,8 @@
 //! The steps of [`Router::sync`] that make an address reachable on this node: its route inside the
 //! router, and its ARP announcement to the containers.
 //!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! network *table* gives each address a *target*: a local container, another node, a virtual IP or
-//! the host. `previous` has the changed addresses, each with its old target, or `None` if it is
+//! The network table gives each address a *target*: a local container, another node, a virtual IP
+//! or the host. `previous` has the changed addresses, each with its old target, or `None` if it is
 //! new.
 
 use super::links::LocalRoute;

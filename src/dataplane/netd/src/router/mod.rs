@@ -10,16 +10,14 @@
 //!                                        |   +----------------+
 //! ```
 //!
-//! The *network table* ([`NetworkTable`], here simply "the table") is the desired state, which the
-//! agent sends. It lists the other nodes (*peers*), this node's networks, and the [`Target`] of
-//! each address. The *ingress* network carries the traffic of published ports between nodes.
+//! The agent sends the network table ([`NetworkTable`], here simply "the table"). It lists the
+//! peers, this node's networks, and the [`Target`] of each address.
 //!
 //! There are three sets of nftables [`rules`]:
 //!
 //! - The *router guard* keeps the networks apart inside the router.
 //! - The *host guard* does so in the node's namespace.
-//! - The *balancer* translates each virtual IP of a service to the addresses of its tasks (its
-//!   *backends*).
+//! - The *balancer* translates each virtual IP of a service to its backends.
 //!
 //! The daemon reports each change of the table, and then calls [`Router::sync`]. Each part is
 //! updated incrementally. A part whose state is unknown, as in a new daemon or after an error, is

@@ -1,5 +1,4 @@
-//! The nftables rules of the *router*, the network namespace that connects this node's containers
-//! to other nodes. There are three tables:
+//! The nftables rules of the router. There are three tables:
 //!
 //! - `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
 //! - `balance` translates each service's virtual IP to the addresses of its tasks. The module

@@ -1,6 +1,4 @@
 //! The requirements and kernel settings of a router, and its removal from the node.
-//!
-//! The *router* is the network namespace that connects this node's containers to other nodes.
 
 use super::{links, rules};
 use crate::{Context, Unavailable};

@@ -1,8 +1,7 @@
 //! The step of [`Router::sync`] that updates the tunnel to the other nodes.
 //!
-//! The network *table* lists the other nodes (*peers*), and gives each address a *target*. The
-//! tunnel has a route for each address whose target is a peer. `previous` has the changed
-//! addresses, each with its old target.
+//! The tunnel has a route for each address whose [target](super::local_routes) is a peer.
+//! `previous` has the changed addresses, each with its old target.
 
 use super::{PreviousTargets, Router, target};
 use crate::read;

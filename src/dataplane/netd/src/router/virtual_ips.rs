@@ -1,10 +1,8 @@
-//! The step of [`Router::sync`] that updates the nftables rules of the virtual IPs (the
-//! *balancer*).
+//! The step of [`Router::sync`] that updates the nftables rules of the virtual IPs.
 //!
-//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its ready
-//! tasks. While it has none, a *peer route* leads a local container to a task that is still
-//! starting. `previous` has the addresses that changed in the network table, each with its old
-//! target.
+//! Only ready tasks are backends. While a virtual IP has none, a
+//! [peer route](super::rules::balancer) leads a local container to a task that is still starting.
+//! `previous` has the addresses that changed in the network table, each with its old target.
 
 use super::rules::{Balancer, VirtualIpChange};
 use super::{PreviousTargets, Router, target};

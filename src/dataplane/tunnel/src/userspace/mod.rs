@@ -5,8 +5,7 @@
 //! before they send. Packets move in batches of up to 64 KiB, with segmentation offload on both
 //! sides. The TUN device is persistent, so its routes survive a restart of the process.
 //!
-//! A *peer* is another node. The socket has a *private port*, which peers must not use: nftables
-//! rules, the *port sharing rules*, map it to the agent's port.
+//! Peers must not use the socket's private port: the port sharing rules map it to the agent's port.
 
 mod handshake_limiter;
 mod protocol;

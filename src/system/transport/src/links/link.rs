@@ -1,8 +1,6 @@
 //! One link to a member, and the tracking of its use.
 //!
-//! A *link* is an authenticated QUIC connection, which carries messages and *tunnels*
-//! (bidirectional streams). A link that is no longer needed is first *retired*: it gets no new
-//! messages or tunnels, and is closed once it is idle.
+//! A link that is no longer needed is first retired, and is closed once it is idle.
 
 use crate::duplicates::Instance;
 use crate::in_transit::InTransit;

@@ -1,4 +1,4 @@
-//! Dials: the attempts to open a *link*, an authenticated connection to a member (a *peer*).
+//! Dials: the attempts to open a link to a peer.
 //!
 //! This file starts a dial, and handles one that yields no link: the peer is unreachable, rejects
 //! this node, or reports that this node was removed or is a duplicate. A peer has at most one dial.

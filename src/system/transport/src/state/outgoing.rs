@@ -1,8 +1,6 @@
-//! The choice of a *link* (an authenticated connection) for an outgoing message or *tunnel* (a
-//! bidirectional stream).
+//! The choice of a link for an outgoing message or tunnel.
 //!
-//! Without a link, it starts a *dial*, an attempt to open one. A node that was removed from the
-//! cluster is *banned*, and gets no link.
+//! Without a link, this module starts a dial. A banned node gets no link.
 
 use super::NetState;
 use crate::links::{Link, LinkUse, OutgoingMessage};

@@ -1,7 +1,6 @@
-//! The roster, and the end of the links (connections to members) that it no longer permits.
+//! The roster, and the end of the links that it no longer permits.
 //!
-//! The *roster* lists the key and the role of each member, and the removed nodes. A removed node is
-//! *banned*: it gets no link.
+//! The *roster* lists the key and the role of each member, and the banned nodes, which get no link.
 
 use super::NetState;
 use crate::NetEvent;

@@ -1,7 +1,7 @@
 //! Stacks, and the releases that change them.
 //!
-//! A *release* is one deploy, rollback or change of variables. A client submits it, and the cluster
-//! carries it out. The paths below follow `/peer/stacks`.
+//! A client submits a release, and the cluster carries it out. The paths below follow
+//! `/peer/stacks`.
 //!
 //! | Request | Body | Response |
 //! |---|---|---|

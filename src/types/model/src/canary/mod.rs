@@ -1,16 +1,16 @@
 //! The replicated state of canary releases.
 //!
-//! A canary release tries a new revision (version of a service's spec) beside the *stable* one that
-//! it would replace. The new revision runs in additional replica slots, and receives a given share
-//! of the traffic in each step. The policy is [`crate::spec::CanaryPolicy`].
+//! A canary release tries a new revision beside the *stable* one that it would replace. The new
+//! revision runs in additional replica slots, and receives a given share of the traffic in each
+//! step. The policy is [`crate::spec::CanaryPolicy`].
 //!
 //! To *promote* a step is to end it. After the last step, the whole release is promoted and
 //! continues as a rolling update. To *abort* a release is to roll it back.
 //!
 //! The state has three parts:
 //!
-//! - [`Canary`] is part of the record of the service's update, the *rollout*. It determines the
-//!   slots and the routes.
+//! - [`Canary`] is part of the record of the service's rollout. It determines the slots and the
+//!   routes.
 //! - [`CanaryCommand`] is an operator's request to promote or abort.
 //! - [`CanaryReport`] has the measurements. It is only displayed, and it outlives the rollout.
 

@@ -1,7 +1,7 @@
 //! Counts of the traffic that a task or a group of tasks has served.
 //!
-//! The analysis of a canary release compares these counts between the new revision and the *stable*
-//! one, which it would replace. See [`crate::canary`].
+//! The analysis of a canary release compares these counts between the new revision and the stable
+//! one. See [`crate::canary`].
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

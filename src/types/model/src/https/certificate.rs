@@ -1,6 +1,4 @@
 //! Certificates, and the times at which they need attention.
-//!
-//! A *sealed* value is encrypted with a key that is derived from the cluster key.
 
 use super::SecretText;
 use super::error::{TlsError, check_length, check_pem, check_word};

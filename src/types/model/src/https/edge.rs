@@ -1,6 +1,4 @@
-//! The cluster-wide settings of the *edge*: every node's HTTP and HTTPS listeners.
-//!
-//! A *route* sends the HTTP requests for a host and a path to a service.
+//! The cluster-wide settings of the edge.
 
 use crate::limits::MAX_TRUSTED_PROXIES;
 pub use ipnet::IpNet;

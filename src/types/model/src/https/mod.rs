@@ -2,8 +2,8 @@
 //! (CA).
 //!
 //! An operator *adds* a certificate under a name. The CA *issues* one for a single host. The leader
-//! decides when to order, and commits an *attempt* before its agent contacts the CA. The part of
-//! the agent that does so is the *issuer*, and an [`AcmeJob`] is one piece of its work.
+//! decides when to order, and commits an *attempt* before its agent's issuer (see `jobs`) contacts
+//! the CA. An [`AcmeJob`] is one piece of the issuer's work.
 //!
 //! No type here parses X.509. The sender of a certificate also sends its hosts and its validity.
 //!

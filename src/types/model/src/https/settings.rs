@@ -1,7 +1,6 @@
 //! The settings with which the cluster orders certificates.
 //!
-//! A *sealed* value is encrypted with a key that is derived from the cluster key. Only the key of
-//! the external account is sealed.
+//! Only the key of the external account is sealed.
 
 use super::SecretText;
 use super::error::{TlsError, check_length, check_pem, check_word};

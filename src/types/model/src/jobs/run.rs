@@ -1,8 +1,6 @@
 //! One run of a job: its cause, the tasks that may start, and its result.
 //!
-//! A job's runs execute one at a time, and the first unfinished one is *active*. An *instant* is a
-//! time at which the job's schedule is due. If the job runs a pre-start hook or a one-off command
-//! for a service, that service is its *owner*.
+//! A job's runs execute one at a time. The [parent module](super) defines the terms.
 
 use crate::ids::{NodeId, TaskId};
 use crate::record::RevisionId;

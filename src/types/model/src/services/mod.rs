@@ -6,8 +6,7 @@
 //! Every rollback is a write of the [`Service`]. An *automatic rollback* is one that the leader
 //! commits after an update has failed. It also stores a [`Rejection`].
 //!
-//! A *pre-start hook* must succeed before the tasks of a new revision start. A port is *private* if
-//! it has the option `listen` or `allow`, which restrict the local addresses and the clients.
+//! A *pre-start hook* must succeed before the tasks of a new revision start.
 
 pub mod progress;
 pub mod rebalance;

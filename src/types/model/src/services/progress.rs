@@ -1,11 +1,7 @@
 //! The leader's verdict on a service: whether it has reached what its latest change requested.
 //!
-//! Only the leader knows which slots (replica positions) a service should have, and how long its
-//! tasks have run. It therefore publishes the verdict as a record, and clients do not infer it from
-//! the tasks.
-//!
-//! A *revision* is one version of the service's spec, and a *rollout* replaces the tasks with those
-//! of another revision.
+//! Only the leader knows which slots a service should have, and how long its tasks have run. It
+//! therefore publishes the verdict as a record, and clients do not infer it from the tasks.
 
 use crate::ids::ServiceId;
 use crate::record::RevisionId;

@@ -3,9 +3,8 @@
 //!
 //! Because it is a record, a new leader continues an update where the previous leader stopped.
 //!
-//! A rollout may begin with a *canary release*, in which the new revision gets a share of the
-//! traffic in steps. That release is *rejected* if it is rolled back, and *superseded* if another
-//! update replaces it.
+//! A rollout may begin with a [canary release](crate::canary). That release is *rejected* if it is
+//! rolled back, and *superseded* if another update replaces it.
 
 use crate::canary::{Canary, CanaryPhase};
 use crate::ids::{ServiceId, TaskId};

@@ -1,7 +1,5 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
-//!
-//! The *canonical* form of a spec is the JSON that the server returns for it.
 
 use super::CanonicalSpec;
 use crate::stacks::{BUILT_LABEL, DEPLOY_STAMP_LABEL};

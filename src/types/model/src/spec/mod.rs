@@ -3,9 +3,6 @@
 //! The API stores and returns a spec as a [`CanonicalSpec`]. [`parse()`] converts that JSON to
 //! these types. A value of these types is always valid and within its limits. Swarm's defaults
 //! (moby/swarmkit, `api/defaults/service.go`) are already applied.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *canary
-//! release*, *at-most-once*, *executor* and *routing mesh*.
 
 mod at_most_once;
 mod backups;

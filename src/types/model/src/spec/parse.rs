@@ -1,8 +1,8 @@
 //! Parser from Docker's `ServiceSpec` JSON to validated types.
 //!
-//! The parser reads the *canonical* form of the spec, which is the JSON that Swarm returns for it.
-//! An error contains the exact JSON path and the expected value. `in_swarm` and `invalid_in_swarm`
-//! add Swarm's text for the same error.
+//! The parser reads the [canonical form](super::CanonicalSpec) of the spec. An error contains the
+//! exact JSON path and the expected value. `in_swarm` and `invalid_in_swarm` add Swarm's text for
+//! the same error.
 
 mod policies;
 mod ports;

@@ -1,9 +1,8 @@
 //! The placeholder that stands for a service's environment in a stored spec.
 //!
-//! Each revision (version of a service's spec) stores its environment separately and *sealed*, that
-//! is, encrypted. The spec has one placeholder entry instead, which names the sealed value. The
-//! revisions of a service share one sealed value for equal environments, so a node can compare and
-//! schedule specs without any key.
+//! Each revision stores its environment separately and sealed. The spec has one placeholder entry
+//! instead, which names the sealed value. The revisions of a service share one sealed value for
+//! equal environments, so a node can compare and schedule specs without any key.
 
 use super::edit::edit;
 use super::update::has_task_template;

@@ -1,4 +1,4 @@
-//! The fields of a spec, other than its environment, that are stored *sealed* (encrypted).
+//! The fields of a spec, other than its environment, that are stored sealed.
 //!
 //! The label [`SEALED_LABEL`] lists them. On the service, it lists service labels. On the container,
 //! it lists fields of the task template, so that every copy of that template names its own sealed

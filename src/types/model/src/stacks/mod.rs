@@ -1,9 +1,9 @@
 //! Records for stacks and their releases.
 //!
-//! A *stack* consists of the services, networks, secrets and configs that have its name in the label
-//! [`STACK_LABEL`](crate::spec::STACK_LABEL). A [`Release`] is one deploy, rollback or change of
-//! variables. Its *manifest* is the desired state of the stack. A manifest can exceed a record, and
-//! has passwords, so it is stored as *sealed* (encrypted) [`Part`]s.
+//! A *stack* consists of the services, networks, secrets and configs that have its name in the
+//! label [`STACK_LABEL`](crate::spec::STACK_LABEL). A [`Release`] is one deploy, rollback or change
+//! of variables. Its manifest can exceed a record, and has passwords, so it is stored as sealed
+//! [`Part`]s.
 
 mod release;
 mod request;

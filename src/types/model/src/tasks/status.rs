@@ -1,8 +1,8 @@
 //! The status that a task's node reports.
 //!
-//! An *attempt* is one container of the task. It has *ended* once its phase is `Complete` or later,
-//! and *exited* once its container has stopped too. A *crash* is an end for a reason inside the
-//! container, and an *outage* is an end together with the engine or the machine.
+//! An [attempt](super) has *ended* once its phase is `Complete` or later, and *exited* once its
+//! container has stopped too. A *crash* is an end for a reason inside the container, and an
+//! *outage* is an end together with the engine or the machine.
 
 use super::EndReason;
 use crate::ids::{NodeId, TaskId};

@@ -3,9 +3,9 @@
 //! These types only hold bytes. `peer-crypto` creates and opens them.
 //!
 //! To *seal* a value is to encrypt it, and to *open* it is to decrypt it. Each value has its own
-//! *data key*, which is derived from the *cluster key*. Only *full nodes* have the cluster key:
-//! each gets a *grant*, a copy that is encrypted for that node. *Workers*, which only run tasks,
-//! get single data keys. A *rotation* creates a new cluster key.
+//! *data key*, which is derived from the cluster key. Only full nodes have the cluster key: each
+//! gets a *grant*, a copy that is encrypted for that node. Workers get single data keys. A
+//! *rotation* creates a new cluster key.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Bindings of node-local volumes to the nodes that have their data.
 //!
-//! A *binding* is the record that names that node. To *release* a volume is to delete its binding.
-//! A *hold* on a binding keeps the volume's tasks stopped while the data is copied.
+//! A *binding* is the record that names that node. To *unbind* a volume is to delete its binding. A
+//! *hold* on a binding keeps the volume's tasks stopped while the data is copied.
 //!
 //! A binding changes only through the command log, so its versions form a single chain. This makes
 //! a move safe. The write that names the new node is based on the version with the hold, so it

@@ -5,7 +5,6 @@
 //!
 //! - A *copy* is one such file system on one node. The *primary* is the copy that tasks use, on the
 //!   node of the binding. The *standby* is the copy that receives the primary's snapshots.
-//! - The *lag* is the age of the standby's latest complete snapshot.
 //! - A *promotion* makes the standby the primary, and starts a new *epoch*. In a *handover*, the
 //!   tasks stop first and the standby receives the rest. In a *failover*, the primary is lost.
 //! - A *conversion* copies a volume from the engine's own storage into a primary, or back.

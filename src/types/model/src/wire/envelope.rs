@@ -15,7 +15,7 @@
 //!
 //! Invariant: encoding a decoded record yields the bytes that its author encoded.
 //!
-//! [`crate::record`] defines *stamp*, *tombstone* and *ordered key*.
+//! [`crate::record`] describes stamps and ordered keys.
 
 mod appended;
 mod features;

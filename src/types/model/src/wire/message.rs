@@ -7,12 +7,11 @@
 //!
 //! - `peer-membership`: the *member table* lists all nodes with their liveness. In a *push-pull*,
 //!   two nodes exchange the entries in which their tables differ.
-//! - `peer-store`: the numbered records that one run of an agent writes form a *log*. A node
-//!   *pushes* its new records at once. *Anti-entropy* compares two nodes' version vectors, and a
-//!   *delta* has the records that one of them lacks. A *bucket* is a group of logs, or of members,
-//!   that share a hash.
+//! - `peer-store`: a node *pushes* the new records of its [log](crate::record) at once.
+//!   Anti-entropy compares two nodes' version vectors, and a [delta](crate::limits) has the records
+//!   that one of them lacks. A *bucket* is a group of logs, or of members, that share a hash.
 //! - `peer-lease`: the voters elect a leader with [`LeaseMessage`]s.
-//! - `peer-command-log`: the *command log* has the leader's decisions of operators' requests.
+//! - `peer-command-log`: the command log has the leader's decisions of operators' requests.
 
 mod lease;
 

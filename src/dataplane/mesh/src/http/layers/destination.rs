@@ -1,7 +1,4 @@
 //! The result of routing, as the layers that forward a request see it.
-//!
-//! A *frontend* is the key under which the route table lists replicas: a published port, or the
-//! destination of HTTP routes.
 
 use crate::routing::RoutingState;
 use peer_routing::Frontend;

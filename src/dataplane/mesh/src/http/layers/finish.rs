@@ -1,7 +1,8 @@
 //! The layer that fits a response to the client's connection.
 //!
 //! The `Exchange` is the request in progress. It has a `usage`, the record of its memory, only if
-//! the proxy has *admitted* it. A `Generated` body is the proxy's own text, and not a replica's.
+//! the proxy has [admitted](crate::http::upload) it. A `Generated` body is the proxy's own text,
+//! and not a replica's.
 
 use crate::http::response_body::ResponseBody;
 use crate::http::{Exchange, ProxyResponse, Service};

@@ -1,8 +1,8 @@
 //! The last layer, which sends a request to the selected replica.
 //!
-//! It takes a pooled connection or opens one, directly or through a *tunnel* (a QUIC stream to the
-//! replica's node). It then waits for the head of the response, and classifies a failure so that
-//! the retry layer can decide whether to try again.
+//! It takes a pooled connection or opens one, directly or through a [tunnel](crate::tunnel). It
+//! then waits for the head of the response, and classifies a failure so that the retry layer can
+//! decide whether to try again.
 //!
 //! The `Exchange` is the client's request, and a `Dispatch` is one attempt to send it to a replica.
 //! The code uses these parts of them:

@@ -7,8 +7,7 @@
 //! - The connection closed before the response began, and the request is *replayable*: its method
 //!   is idempotent, and its whole body is buffered.
 //!
-//! The replicas are those of the request's *frontend*: its published port, or its route's
-//! destination.
+//! The replicas are those of the request's frontend.
 
 use super::Destination;
 use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure};

@@ -1,7 +1,7 @@
 //! Classification of a request by the way in which its response's body ends.
 //!
-//! The results compare the two revisions of a canary release. An attempt is *pending* until it has
-//! been counted, which is still the case here unless the response's head has reported an error.
+//! The results compare the two revisions of a canary release. An attempt is still [pending](super)
+//! here unless the response's head has reported an error.
 
 use super::{OVERDUE_AFTER, grpc_outcome, is_caused_by_client_or_tunnel};
 use crate::traffic::{Attempt, RequestOutcome};

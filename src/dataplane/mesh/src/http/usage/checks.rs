@@ -1,10 +1,8 @@
 //! The periodic check of one client connection, which finds the transfers that are slow or have
 //! timed out.
 //!
-//! A *transfer* is the upload of a request or the download of a response. One that moves nothing
-//! always times out. One that is only slow times out under *pressure*, when the port's memory
-//! budget is filling up. The check then resets the request, or *evicts* (resets) the whole
-//! connection.
+//! A [transfer](super) that moves nothing always times out. One that is only slow times out under
+//! pressure. The check then resets the request, or evicts the whole connection.
 //!
 //! The *backlog* is the estimated content of the buffers in front of a slow receiver.
 

@@ -4,8 +4,7 @@
 //! connection to a replica and no response, so it holds little. All of them are refused when the
 //! port is nearly full, so that they do not take the memory with which it would still serve others.
 //!
-//! To *charge* bytes is to count them against the port's memory budget, and the *pressure* is how
-//! full that budget is. To *prefetch* is to read a body while its request waits.
+//! To *prefetch* is to read a body while its request waits.
 
 use super::request::RequestState;
 use super::{ConnectionState, ConnectionUsage, PrefetchedBody, RequestUsage};

@@ -1,8 +1,7 @@
 //! Memory accounting and stall detection for one request.
 //!
 //! The *upload* is the request's body, and the *download* is the response's body. The parent module
-//! checks both periodically. It resets a request that has stalled, or *evicts* (resets) its whole
-//! connection. *Pressure* is how full the port's memory budget is.
+//! checks both periodically. It resets a request that has stalled, or evicts its whole connection.
 
 use super::{ConnectionUsage, Findings, UNPRODUCTIVE_AFTER};
 use crate::http::budget::Pressure;

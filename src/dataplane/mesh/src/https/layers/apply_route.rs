@@ -1,6 +1,4 @@
 //! The layer that carries out the [`Action`] of a request's route.
-//!
-//! A route's *frontend* is the key under which the route table lists its replicas.
 
 use crate::http::layers::Destination;
 use crate::http::{Exchange, ProxyResult, Service, reply};

@@ -1,4 +1,4 @@
-//! Reading of a client's first TLS message, the *hello*, and its refusal with an alert.
+//! Reading of a client's [hello](super), and its refusal with an alert.
 
 use super::MAX_HELLO_BYTES;
 use crate::http::RawStream;

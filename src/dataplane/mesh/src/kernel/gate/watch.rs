@@ -1,8 +1,6 @@
 //! Tracking of the firewall's rules, from which the [`Gate`] is rebuilt when they change.
 //!
-//! The *gate* is the nftables chain that forwards a published port only for the clients that ufw or
-//! firewalld admits. A change shows in the *generation*, the kernel's counter of changes to all
-//! nftables rules.
+//! A change shows in the [nftables generation](crate::kernel::netfilter).
 
 use super::{Gate, Interfaces, PortSet};
 use crate::firewall::Firewall;

@@ -1,20 +1,18 @@
-//! Installation of the nftables rules for the current route table (the replicas behind each port),
-//! and their periodic repair.
+//! Installation of the nftables rules for the current route table, and their periodic repair.
 //!
-//! After a restart, the previous process's rules, the *adopted* ones, stay until the route table
-//! looks complete. A change by another program shows in the *generation*, the kernel's counter of
-//! changes to all nftables rules. The mesh also needs the *forward rule* in iptables, which lets
-//! its traffic pass Docker's filter.
+//! After a restart, the [adopted](super) rules stay until the route table looks complete. A change
+//! by another program shows in the [nftables generation](crate::kernel::netfilter). The mesh also
+//! needs the [forward rule](crate::kernel::forward_rule) in iptables, which lets its traffic pass
+//! Docker's filter.
 //!
 //! An installation ends by deleting the conntrack entries that would bypass the new rules.
 //!
-//! The *gate* is the chain that forwards a port only for the clients that ufw or firewalld admits.
-//! A *private* port has a `listen` or `allow` option, and is listed in the table's `access`.
+//! A private port is listed in the table's `access`.
 //!
-//! The *userspace data plane* is the agent's own proxy, which binds each single port first. The
-//! `tracker` decides when a version of the route table is reported as `Applied`: once no connection
-//! attempt to a removed replica is pending. During a migration, *Swarm's flows* are the conntrack
-//! entries that keep UDP clients on Swarm's replicas.
+//! The userspace data plane binds each single port first. The `tracker` decides when a version of
+//! the route table is reported as `Applied`: once no connection attempt to a removed replica is
+//! pending. During a migration, *Swarm's flows* are the conntrack entries that keep UDP clients on
+//! Swarm's replicas.
 
 use super::Reconciler;
 use crate::kernel::error::SyncError;

@@ -1,9 +1,7 @@
 //! The polls of the conntrack table, which decide when to report a route table as applied and a
 //! task as drained.
 //!
-//! A table is *applied* once no connection attempt is pending to a *target* (a replica's address)
-//! that it has removed. A task is *drained* once its connections have had no recent traffic. A task
-//! is stopped only after both reports. A *dump* is one listing of conntrack entries.
+//! A task is stopped only after both reports. The [parent module](super) has their conditions.
 
 use super::{DrainState, Reconciler};
 use crate::kernel::DrainRequest;

@@ -1,8 +1,8 @@
 //! The reconciler's handling of connection attempts that get no response.
 //!
-//! Such an attempt counts as a failure if its port has a canary release. If it went to a *direct
-//! port* (the same published port on another node), that port is probed. A node whose firewall
-//! blocks it is then reached through the ingress network, the built-in network between nodes.
+//! Such an attempt counts as a failure if its port has a canary release. If it went to a direct
+//! port, that port is probed. A node whose firewall blocks it is then reached through the ingress
+//! network.
 
 use super::Reconciler;
 use crate::kernel::rules;

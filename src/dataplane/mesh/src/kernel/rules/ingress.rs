@@ -1,8 +1,7 @@
 //! The chains that connect the ingress network to the local replicas, and keep all other traffic
 //! away from it.
 //!
-//! The *ingress network* is the built-in network that carries published ports between nodes. Other
-//! nodes send to a replica's *ingress address* on it. The container does not have that address, so
+//! Other nodes send to a replica's ingress address. The container does not have that address, so
 //! these chains translate it to the container's own.
 
 use super::syntax::{

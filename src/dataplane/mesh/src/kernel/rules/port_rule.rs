@@ -1,10 +1,8 @@
 //! The rule of one published port: whether the kernel forwards the port, and to which targets.
 //!
-//! A *target* is the address to which a connection is translated in order to reach a *backend* (a
-//! replica). For a backend on a *direct peer*, it is the same published port on that node. During a
-//! canary release, a *split* divides the connections between two groups of backends.
+//! The target of a backend on a direct peer is the same published port on that node.
 //!
-//! A single port without a rule is served by the userspace listener. A *range* of ports has no
+//! A single port without a rule is served by the userspace listener. A range of ports has no
 //! listener, so it gets a rule even if the kernel cannot reach every backend.
 
 use crate::kernel::split::Group;

@@ -1,9 +1,6 @@
 //! The nftables chains that match a connection to a published port, and select its replica.
 //!
-//! A *target* is the address to which a connection is translated. A *direct peer* is another node
-//! that sends its clients to this node's published ports. A *split* divides a port's connections
-//! between the two groups of a canary release. *Standby* targets are remote replicas, for the
-//! clients that a local one has refused.
+//! *Standby* targets are remote replicas, for the clients that a local one has refused.
 
 use super::port_rule::{PortRule, Selection};
 use super::syntax::{

@@ -1,8 +1,7 @@
 //! The `nft` script for the whole table, and the base chains that all ports share.
 //!
-//! The *ingress network* is the built-in network between nodes, on which each replica has an
-//! *ingress address*. A port's *standby* targets are its remote replicas, which get the clients
-//! that a local one has refused. Counters exist only during a canary release.
+//! A port's [standby targets](super::published) get the clients that a local replica has refused.
+//! Counters exist only during a canary release.
 
 use super::ingress::write_ingress_filter;
 use super::syntax::{from_container_bridges, has_mark, write_chain, write_collection};

@@ -1,7 +1,5 @@
-//! The engine's rules in the output of `iptables -S`, and the commands for the fallback rules.
-//!
-//! If another program flushes the engine's rules, the *fallback* rules let the cluster network and
-//! the published ports pass until the engine restores its own.
+//! The engine's rules in the output of `iptables -S`, and the commands for the
+//! [fallback rules](super).
 
 use super::Rule;
 use peer_linux::tool::{ToolError, run};

@@ -1,7 +1,7 @@
 //! The binary search for the path MTU to one peer.
 //!
-//! A *padded* probe has the size that is being tested. A small *control* probe follows it. If only
-//! the control probe is answered, the path works but the size is probably too large.
+//! A *padded* probe has the size that is being tested. A small [control probe](super) follows it.
+//! If only the control probe is answered, the path works but the size is probably too large.
 
 use super::Probe;
 

@@ -1,6 +1,5 @@
 //! The scripts for the nftables table `balance`, which translates virtual IPs.
 //!
-//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
 //! During a canary release, a `Split` sends a share of the connections to the *canary* backends,
 //! which run the new revision. The others are the *stable* backends.
 //!

@@ -2,7 +2,7 @@
 //!
 //! A record holds no image data. The data is in the engines of the nodes.
 //!
-//! A *revision* of a service is *pinned* to a push if its image reference has that push's digest.
+//! A revision of a service is *pinned* to a push if its image reference has that push's digest.
 
 pub mod content;
 

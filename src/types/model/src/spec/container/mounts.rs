@@ -1,7 +1,6 @@
 //! Parser for a container's mounts.
 //!
-//! As in Swarm, some faults do not fail the request. They *reject the tasks*: the spec is stored
-//! with a warning, but none of its tasks can run.
+//! As in Swarm, some faults do not fail the request. They [reject the tasks](super).
 
 use super::check_template;
 use crate::spec::error::Findings;

@@ -1,7 +1,7 @@
 //! Parser for the `key=value` options of one route.
 //!
-//! A *route* sends the HTTP requests for a host and a path to a container's port, or redirects
-//! them. `PROXY_OPTIONS` apply only to the first kind, and `COMMON_OPTIONS` to both.
+//! A route either sends requests to a container's port, or redirects them. `PROXY_OPTIONS` apply
+//! only to the first kind, and `COMMON_OPTIONS` to both.
 
 use super::error::{invalid, known_options};
 use super::{

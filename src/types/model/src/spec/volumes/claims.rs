@@ -1,15 +1,10 @@
-//! The volumes that a task claims, and how it uses each.
+//! The volumes that a task [claims](super), and how it uses each.
 //!
-//! A task *claims* the data that it mounts from its node. A claimed volume is *bound* once a record
-//! names the node with its data. An *owned job* runs a pre-start hook or a one-off command for a
-//! service, which is its *owner*.
+//! With service labels, an operator can declare that a service *shares* its volumes with other
+//! writers, or is stateless: its data does not matter.
 //!
-//! That record is the volume's *binding*. With service labels, an operator can declare that a
-//! service *shares* its volumes with other writers, or is *stateless*: its data does not matter.
-//!
-//! A *slot* is the position of a replica, which its successive tasks share. A mount's source can
-//! have a template. It is then *per slot* if each slot gets its own name, or *per task* if the name
-//! differs for every task or node, and so identifies no lasting data.
+//! A mount's source can have a template. It is then *per slot* if each slot gets its own name, or
+//! *per task* if the name differs for every task or node, and so identifies no lasting data.
 
 use super::UNBOUND_LABEL;
 use super::storage::Storage;

@@ -9,13 +9,9 @@
 //! An image can add anonymous volumes, so the spec does not show all of them. A task's node reports
 //! them before the task starts. See [`ServiceSpec::all_claims`].
 //!
-//! An *owned job* runs a pre-start hook or a one-off command for a service, which is its *owner*.
-//!
 //! `storage` classifies one mount, `claims` derives a task's claims, and `writers` refuses several
 //! writers of the same data. `data` compares the mounts of different specs, and `earlier` those of
 //! successive containers.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision* and *at-most-once*.
 
 mod claims;
 mod data;

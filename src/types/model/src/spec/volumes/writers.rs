@@ -2,11 +2,11 @@
 //!
 //! A volume is *remote* if every node can reach its data, and *local* otherwise.
 //!
-//! A *claim* is a task's use of a local volume, which is *exclusive* if no other task of the
-//! service may write to it. A *binding* records the node that has such a volume.
+//! A task's [claim](super) of a local volume is *exclusive* if no other task of the service may
+//! write to it.
 //!
-//! A *slot* is the position of a replica. With a template, a mount's source can differ for each
-//! slot (`is_per_slot`), or for each task or node (`is_per_task`).
+//! With a template, a mount's source can differ for each slot (`is_per_slot`), or for each task or
+//! node (`is_per_task`).
 
 use super::storage::Storage;
 use super::{SHARED_LABEL, STATELESS_LABEL, VolumeClaim};

@@ -1,8 +1,9 @@
 //! One-off tasks, which run a command with the settings of a service: the steps of a pre-start
 //! hook, and the commands of `peer run`.
 //!
-//! Such a task belongs to a job of its own, which the service *owns*. This module derives that job's
-//! spec. It keeps the owner's name, so that templates expand as they do in the owner's tasks.
+//! Such a task belongs to a job of its own, which the service [owns](crate::jobs). This module
+//! derives that job's spec. It keeps the owner's name, so that templates expand as they do in the
+//! owner's tasks.
 
 mod dump_load;
 

@@ -1,7 +1,7 @@
 //! The schedule of a job, from the label `peer.schedule` and the labels below it.
 //!
-//! An *instant* is a time at which the schedule is due. The zones come from a database inside the
-//! program, so the instants do not depend on the node that computes them.
+//! The zones come from a database inside the program, so the [instants](crate::jobs) do not depend
+//! on the node that computes them.
 //!
 //! Daylight saving time follows Vixie cron. A fixed time that does not exist is due right after the
 //! gap, and one that occurs twice is due once. An expression with a wildcard or a step in its time
