@@ -1,8 +1,8 @@
 //! The hidden command `peer watchdog`, which stops at-most-once tasks while the agent is dead or
 //! frozen.
 //!
-//! Such a task must never run twice, so it may run only until a deadline that the leader keeps
-//! extending: its *permit*. The watchdog stops the task when the permit expires.
+//! Such a task must never run twice, so it may run only until the deadline of its run permit, which
+//! the leader keeps extending. The watchdog stops the task when the permit expires.
 
 use clap::Args;
 use peer_cli::CliError;

@@ -1,8 +1,8 @@
 //! Startup of this node's part of the cluster network, and the removal of its bridges when the node
 //! leaves.
 //!
-//! Each network is a bridge of the local engine. The node's *router*, a network namespace that a
-//! separate daemon manages, connects those bridges to other nodes.
+//! Each network is a bridge of the local engine. The node's router, which a separate daemon
+//! manages, connects those bridges to other nodes.
 
 use super::StartError;
 use super::options::{AgentConfig, EngineChoice};

@@ -9,9 +9,6 @@
 //!
 //! This file receives the events. `effects` executes their results, `notices` logs, `streams` hands
 //! incoming streams to their handlers, and `upkeep` has the periodic check of the node.
-//!
-//! The *core* is the agent's state machine, and performs no I/O. An *effect* is an action that it
-//! requests, and a *driver* carries that out. The *lease* makes one node the leader.
 
 mod effects;
 mod notices;

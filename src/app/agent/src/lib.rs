@@ -1,5 +1,8 @@
 //! The agent: an event loop around the sans-IO core, and the I/O drivers that it controls.
 //!
+//! The *core* is the agent's state machine, and a *driver* carries out its effects. The glossary in
+//! `ARCHITECTURE.md` defines the common terms.
+//!
 //! The loop owns the core, and all other tasks reach it through channels. The core therefore needs
 //! no lock and never awaits while it handles an event.
 //!

@@ -1,9 +1,9 @@
-//! Sends this node's alerts to their *receivers*, which are webhooks. Each receiver has its own
+//! Sends this node's alerts to their [receivers](peer_model::alerts). Each receiver has its own
 //! task, so a slow one delays no other.
 //!
-//! An *incident* is one occurrence of an alert, with a message for its start and one for its end.
-//! Most incidents are *shared*: they are replicated, and only the leader sends them. Those of
-//! [local alerts](Alert::is_local) are in a file of this node instead.
+//! An incident has a message for its start and one for its end. Most incidents are *shared*: they
+//! are replicated, and only the leader sends them. Those of [local alerts](Alert::is_local) are in
+//! a file of this node instead.
 //!
 //! The leader commits a shared incident, sends its message, and then commits the delivery. A
 //! message is therefore repeated, with the same id, only if the leader fails between the last two

@@ -8,8 +8,6 @@
 //! Any member may respond at the seed's address, so a worker does not take it for a full node. With
 //! `--trust-join`, the operator *vouches* that it is one. That applies only until this worker first
 //! reaches a full node.
-//!
-//! A *full node* can become the leader and has the cluster's keys. A *worker* only runs tasks.
 
 use crate::{AgentConfig, bootstrap};
 use peer_core::Core;

@@ -6,8 +6,7 @@
 //! core's list of members. This file has the steps up to the transport, and `services` has the
 //! remaining ones.
 //!
-//! The *core* is the agent's state machine, and the *drivers* perform its I/O. The *data plane*
-//! forwards published ports, and the *router* routes the cluster network between containers.
+//! The *data plane* forwards published ports.
 
 mod services;
 

@@ -1,7 +1,7 @@
 //! The watchdog, a process that stops at-most-once tasks while the agent is dead or frozen.
 //!
-//! Such a task must never run twice at the same time. It therefore needs a *run permit* from the
-//! leader, which allows it to run until a deadline.
+//! Such a task must never run twice at the same time. It therefore needs a run permit from the
+//! leader.
 //!
 //! The agent sends its permits to a datagram socket in the data directory, and starts a watchdog if
 //! none is reading it. The watchdog outlives the agent, so the next agent extends the same permits.

@@ -1,10 +1,9 @@
-//! Docker images of the greeter, built from the running binary so that the demo needs no registry.
+//! Docker images of the [greeter](super::cluster), built from the running binary so that the demo
+//! needs no registry.
 //!
 //! The image names use an unusable registry (`localhost:1`), so the engine can never pull a
 //! third-party image in their place. All images and containers carry the label `peer.demo` and are
 //! removed when the demo ends.
-//!
-//! The *greeter* is the demo's sample web server.
 
 mod build;
 mod reachability;

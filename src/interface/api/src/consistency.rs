@@ -1,12 +1,11 @@
 //! The guarantees of each route: how current the state is that it reads, and the result of a retry.
 //!
-//! - A *command* is one change that the leader commits.
-//! - A *barrier* waits until this node has applied every change that was committed before. A
-//!   handler that runs after it resolves names on the current state, and reads the client's earlier
-//!   writes.
+//! A handler that runs after a barrier resolves names on the current state, and reads the client's
+//! earlier writes.
+//!
 //! - A *ticket* is the client's id for a command, from the header `Peer-Request-Id`. Its `since` is
 //!   set if an earlier attempt may have been sent.
-//! - A *fingerprint* is a digest that identifies a request's content. `headers` computes it, and
+//! - A *fingerprint* is a digest of a request's route and content. `headers` computes it, and
 //!   parses the ticket.
 //!
 //! `admit` waits for the route's barrier, and `Admitted::run` then runs the handler. If that fails,

@@ -6,6 +6,9 @@
 //! API is a superset of Docker's. A forwarded request or its response changes only where it refers
 //! to a cluster network, or would delete the cluster's data.
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. Docker calls a full node a manager.
+//! The *engine* is this node's Docker Engine.
+//!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
 //!   [`relay`]. `mode_switch` selects its `standby` or `router`, depending on whether the node is a
 //!   member of a cluster. [`http_server`] has their limits.

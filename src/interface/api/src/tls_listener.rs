@@ -9,8 +9,7 @@
 //! connection holds a *slot*. When all slots are taken, a newer connection may *evict* it, which
 //! closes it. Once authenticated, it cannot be evicted, and `connection` serves its requests.
 //!
-//! A *full node* is Swarm's manager. Unlike a worker, it can issue certificates with the cluster's
-//! CA.
+//! Unlike a worker, a full node can issue certificates with the cluster's CA.
 
 mod connection;
 

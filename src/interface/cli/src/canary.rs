@@ -1,7 +1,7 @@
 //! Descriptions of a canary release, for the commands that display one.
 //!
-//! A release gives the new revision a share of the traffic in each of its *steps*. Its *analysis*
-//! compares that traffic with the stable revision's, and the result is the *verdict*.
+//! A canary release has *steps*. Its *analysis* compares the new revision's traffic with the stable
+//! revision's, and the result is the *verdict*. A release that has passed all steps is *promoted*.
 
 use crate::units;
 use jiff::Timestamp;

@@ -4,6 +4,8 @@
 //! not depend on the core. Flags and tables match the docker CLI, so that existing scripts keep
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. Docker calls a full node a manager.
+//!
 //! - Features: `services`, `jobs`, `canary`, `stack`, `nodes`, `networks`, `ports`, `https`,
 //!   `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and `trust`.
 //! - Other commands: `cluster`, `leave`, `migrate`, `events`, `audit`, `queue`, `doctor` and

@@ -1,7 +1,6 @@
 //! Conversion of the merged files to a [`Stack`].
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
+//! [`Rule`] lists the differences between a project and a stack.
 
 use crate::context::{Context, LoadReport, UnknownKey};
 use crate::dialect::Rule;

@@ -1,7 +1,4 @@
 //! Reading and interpolating Compose files as untyped trees.
-//!
-//! The *dialect* selects the rules: those of Docker Compose for `peer deploy`, or those of `docker
-//! stack deploy` for `peer stack deploy`.
 
 use crate::context::{Context, LoadReport};
 use crate::dialect::{Dialect, Rule};

@@ -10,6 +10,10 @@
 //! The exception is a few keys that Docker ignores and peer applies, which a warning names. The
 //! reference is version 28 of the docker CLI, and `tests/integration/compose` compares with it.
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. In this crate, a *project* is read
+//! by `peer deploy`, with the rules of Docker Compose. A *stack* is read by `peer stack deploy`,
+//! with those of `docker stack deploy`. The *dialect* selects between these rules.
+//!
 //! - `load` runs the steps below, and `context` holds the state that they share. `dialect` lists
 //!   the differences between the two functions.
 //! - `selection` chooses the files, and `files` provides them. `source` records all that a load has

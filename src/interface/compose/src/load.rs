@@ -1,10 +1,9 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
+//! [`Rule`] lists the differences between a project and a stack.
 //!
-//! An *environment* (`env_name`), such as `staging`, adds its *own files*: `compose.staging.yaml`
-//! and `.env.staging`. The type `Environment` is unrelated, and holds the variables.
+//! `env_name` names an [environment](crate::selection), such as `staging`. The type `Environment`
+//! is unrelated, and holds the variables.
 
 use crate::build::{self, Build};
 use crate::context::{Context, LoadReport};

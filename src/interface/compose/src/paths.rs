@@ -4,7 +4,7 @@
 //! `include` therefore [`rebase`] what they take from another folder.
 //!
 //! A parameter `path` is a key path such as `["services", "web", "volumes"]`, and not a file's
-//! path. A *normalized* value has each key in the one syntax in which files are merged.
+//! path. Files are merged as [normalized](crate::overrides) values.
 
 use crate::build::is_url;
 use crate::volumes::is_windows_path;

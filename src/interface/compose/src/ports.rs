@@ -1,8 +1,5 @@
 //! Conversion of a service's `ports`.
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`.
-//!
 //! An entry's address becomes the option `listen`. `docker stack deploy` does not support
 //! addresses, so a warning suggests the label that works with both tools.
 //!

@@ -1,8 +1,8 @@
 //! The settings of a project that are not in its services: its files, its name and its profiles.
 //! Also adds the dependencies that Docker Compose derives from other keys of a service.
 //!
-//! An *environment* (`env_name`), such as `staging`, has its *own files*: `compose.staging.yaml`
-//! and `.env.staging`. The type `Environment` is unrelated, and holds the variables.
+//! `env_name` names an [environment](crate::selection), such as `staging`. The type `Environment`
+//! is unrelated, and holds the variables.
 
 use crate::document::ComposeFile;
 use crate::error::ComposeError;

@@ -1,7 +1,4 @@
 //! Conversion of a Compose service to a [`ServiceSpec`], which starts at [`convert_service`].
-//!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`.
 
 mod command;
 mod container;

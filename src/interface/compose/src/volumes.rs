@@ -1,7 +1,6 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
+//! [`Rule`] lists the differences between a project and a stack.
 
 mod inherited;
 mod syntax;

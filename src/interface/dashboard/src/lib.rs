@@ -12,6 +12,8 @@
 //! On an address that is not loopback, or with an operator's certificate, the server uses TLS. A
 //! worker serves only `/metrics`.
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
+//!
 //! - `auth` enforces these rules, and `login` gives a browser the new token after a restart.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`,
 //!   `routes`, `stacks` and `usage` serve data on demand, and `actions` applies changes.

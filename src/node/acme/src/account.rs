@@ -1,5 +1,4 @@
-//! The ACME account at the certificate authority (CA): its creation, its contact address and its
-//! key.
+//! The ACME account at the CA: its creation, its contact address and its key.
 //!
 //! The cluster stores every key before the CA gets it. The next attempt can therefore find an
 //! account whose response was lost, and needs no second *external account binding*, the credential

@@ -3,8 +3,8 @@
 //! It bounds the time and the size of every response, and sends nothing once the job is cancelled.
 //! A request in progress still completes, because its response may confirm a new account key.
 //!
-//! The *CA* is an ACME certificate authority, and instant-acme is the library that implements the
-//! protocol. A *renewal window* is the period in which the CA suggests renewing a certificate.
+//! instant-acme is the library that implements the protocol. A *renewal window* is the period in
+//! which the CA suggests renewing a certificate.
 
 use crate::error::{Error, Refusal};
 use bytes::Bytes;

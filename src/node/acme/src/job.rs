@@ -1,10 +1,7 @@
 //! The run of one ACME job, from its start to its last report.
 //!
-//! A job sets up the account at the certificate authority (CA), orders a certificate, or fetches
-//! the time at which to renew one. A *report* passes a result to the cluster, which stores it.
-//!
-//! The *core* is the agent's state machine, which lists the jobs to run on the leader. The *issuer*
-//! is the task that starts them.
+//! A job sets up the account at the CA, orders a certificate, or fetches the time at which to renew
+//! one. A *report* passes a result to the cluster, which stores it.
 //!
 //! A job's *ticket* identifies the attempt, and its reports return it unchanged. `deliver` sends a
 //! report, and gives up when the token that it receives is cancelled.

@@ -1,7 +1,10 @@
 //! The issuer: gets certificates from an ACME certificate authority (CA), as in RFC 8555.
 //!
-//! The core decides which jobs run, and stores their results. [`peer_model::https`] defines the
-//! jobs and the reports. The issuer stores nothing, and never repeats a failed job.
+//! The *core*, which is the agent's state machine, decides which jobs run, and stores their
+//! results. [`peer_model::https`] defines the jobs and the reports. The issuer stores nothing, and
+//! never repeats a failed job.
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 //!
 //! - `job` runs one job with `account`, `order` or `renewal`, and `report` delivers its result.
 //! - `jws` signs the requests of `new_account` and `key_change`, which instant-acme cannot send.

@@ -1,4 +1,4 @@
-//! The order of one certificate from an ACME certificate authority (CA). See RFC 8555, section 7.4.
+//! The order of one certificate from the CA. See RFC 8555, section 7.4.
 //!
 //! Each step depends only on the order's status at the CA, so a job can continue from wherever an
 //! earlier leader has stopped. That leader's last request may still arrive during the job.

@@ -6,8 +6,7 @@
 //! Invariant: while an alert fires, a monitor of heartbeats gets no request that counts as a
 //! success.
 //!
-//! A *receiver* is a webhook to which the cluster sends alerts. A *heartbeat* is a periodic message
-//! without alerts, which shows that the cluster has a leader.
+//! A *heartbeat* is a periodic message without alerts, which shows that the cluster has a leader.
 
 use crate::webhook::WebhookUrl;
 use peer_api_types::{AlertState, AlertStatus, ReceiverType};

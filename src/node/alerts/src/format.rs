@@ -1,8 +1,7 @@
 //! The request for a message, for each type of receiver and each service.
 //!
-//! A *receiver* is a webhook for alerts. Its *type* selects the format of the body. Its *service*
-//! is the program behind its URL: a monitor such as Healthchecks takes the state from the URL
-//! instead. A message without alerts is a *heartbeat*.
+//! A receiver's *type* selects the format of the body. Its *service* is the program behind its URL:
+//! a monitor such as Healthchecks takes the state from the URL instead.
 
 use crate::destination::{Destination, Service, has_firing};
 use crate::webhook::WebhookUrl;

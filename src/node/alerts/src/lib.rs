@@ -1,4 +1,5 @@
-//! Turns alerts into the messages of webhooks. [`peer_model::alerts`] defines the terms.
+//! Turns alerts into the messages of webhooks. [`peer_model::alerts`] defines the terms of alerts,
+//! and the glossary in `ARCHITECTURE.md` defines the common terms.
 //!
 //! - `tracker` decides when an incident fires and when it is resolved. It performs no I/O.
 //! - `destination` decides what the service behind a receiver can be sent.

@@ -1,7 +1,7 @@
 //! The timers that turn the alerts of one receiver into incidents.
 //!
-//! An *alert* is a problem that exists now. Once it has lasted for the receiver's delay, it becomes
-//! an *incident*, which causes a firing message and later a resolved message.
+//! Once an alert has lasted for the receiver's delay, it becomes an incident, which causes a firing
+//! message and later a resolved message.
 //!
 //! The list of incidents is durable, and the timers are not. Losing them only delays a message.
 //!

@@ -17,6 +17,8 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
+//!
 //! - **Engine**: the program that runs containers. A **driver** implements [`Engine`] for one kind
 //!   of engine.
 //! - **Core**: the agent's sans-IO state machine, which requests **operations** such as pull,
@@ -30,6 +32,8 @@
 //!   notification contains no details.
 //! - **Probe**: repeated TCP connection attempts to a container's ports. A **ping** checks the
 //!   engine itself.
+//! - **Bridge**: the engine's network that implements a cluster network on this node.
+//! - **Standalone** container: one that belongs to no task.
 //! - **Refused**: the engine responded with an error. In contrast, an **unreachable** engine did
 //!   not respond, so the outcome of the operation is unknown.
 

@@ -1,17 +1,16 @@
 //! Watcher that keeps the core's view of the engine and its containers current.
 //!
-//! The watcher always lists all of this node's containers. A *change notification* from the driver
-//! has no details and only triggers a new list, and a periodic list covers lost notifications. An
-//! engine that hangs, restarts or disappears is reported once as unreachable, and is then polled.
-//! When the engine recovers, the watcher sends `Reachable` immediately followed by `Observed`. It
-//! repeats `Reachable` alone if a reload of the engine's configuration changes `live-restore`.
+//! The watcher always lists all of this node's containers. A change notification from the driver
+//! only triggers a new list, and a periodic list covers lost notifications. An engine that hangs,
+//! restarts or disappears is reported once as unreachable, and is then polled. When the engine
+//! recovers, the watcher sends `Reachable` immediately followed by `Observed`. It repeats
+//! `Reachable` alone if a reload of the engine's configuration changes `live-restore`.
 //!
 //! The leader replaces the tasks of an unreachable engine, so load must not look like an outage.
 //! The timeouts grow with the duration of the last list, and they do not count time in which this
 //! process was waiting for a CPU.
 //!
-//! The *core* is the agent's state machine. `live-restore` is the engine's setting that keeps
-//! containers running while it restarts.
+//! `live-restore` is the engine's setting that keeps containers running while it restarts.
 
 use super::processes::ProcessWatcher;
 use super::runner::Shared;

@@ -3,6 +3,8 @@
 //! The API and the dashboard start an operation and render its result. Each feature has a client
 //! for the node that received the request, and a server for the streams of other agents.
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
+//!
 //! - [`volumes`] lists, moves, exports and imports volumes.
 //! - [`backups`] runs the backups that the leader has assigned, and restores snapshots.
 //! - [`images`] copies images between nodes.
@@ -15,8 +17,8 @@
 //! - [`networks`] probes the paths between nodes.
 //! - [`doctor`] checks the machines and the cluster.
 //!
-//! All of them reach the core through an [`AgentHandle`], and read a [`Snapshot`] of it.
-//! A background task gets its work through a [`subscription`].
+//! All of them reach the *core*, which is the agent's state machine, through an [`AgentHandle`],
+//! and read a [`Snapshot`] of it. A background task gets its work through a [`subscription`].
 //! [`engine_proxy`] sends HTTP requests to a Docker Engine.
 //!
 //! Imports go in one direction: `doctor` uses `volumes` and `networks`, `backups` uses

@@ -1,7 +1,4 @@
 //! A copy of the core's objects. It is taken in a single query, so it is consistent.
-//!
-//! The *core* is the agent's state machine. A volume's *binding* names the node with its data. A
-//! *condition* is a problem that the cluster reports to operators.
 
 mod https;
 mod restriction;

@@ -1,7 +1,6 @@
 //! Executes the core's effects: passes each to its driver, or sends its reply to the client.
 //!
-//! The *core* is the agent's state machine, and an *effect* is an action that it requests. Among
-//! the drivers, `mesh` forwards published ports, and `router` routes the network between
+//! Among the drivers, `mesh` forwards published ports, and `router` routes the network between
 //! containers.
 
 use super::EventLoop;

@@ -1,7 +1,8 @@
 //! The lifecycle of a node that is locked or has `--standby`.
 //!
 //! Such a node serves its API socket before it runs an agent. On *standby*, it has no cluster, and
-//! waits for `docker swarm init` or `join`. A *locked* node has one, and waits for the unlock key.
+//! waits for `docker swarm init` or `join`. A [locked](crate::autolock) node has one, and waits for
+//! the unlock key.
 
 use super::overrides::{save_overrides, with_saved_overrides};
 use super::{Shutdown, run_until_shutdown, start_member};

@@ -1,6 +1,6 @@
 //! The watchdog's process. It stops at-most-once tasks even if the agent is dead or frozen.
 //!
-//! Such a task may run only until the deadline in its *run permit*. The agent sends each new permit
+//! Such a task may run only until the deadline in its run permit. The agent sends each new permit
 //! to a datagram socket, which is this process's standard input.
 
 use futures_util::future::join_all;

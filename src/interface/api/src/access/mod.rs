@@ -4,15 +4,12 @@
 //!
 //! 1. The [`Permission`] and the [`Scope`] of its route are checked. A *relayed* request, which a
 //!    worker has passed on from its TCP API, may use fewer routes.
-//! 2. It waits for the route's *barrier*, if any: until this node has applied the committed
-//!    changes. Those may revoke the client's certificate, so that is checked again.
+//! 2. It waits for the route's barrier, if any. The changes that this node applies meanwhile may
+//!    revoke the client's certificate, so that is checked again.
 //! 3. The router receives the request with the same [`Route`]. Unless the client is an
 //!    administrator, its limits accompany the handler: the cluster's state then shows only its
 //!    stacks, and the leader checks its commands.
 //! 4. Sensitive fields are removed from the response, unless the client may read them.
-//!
-//! A *worker* is a node that cannot view or change the cluster. The *engine* is this node's Docker
-//! Engine.
 
 mod redact;
 mod rules;

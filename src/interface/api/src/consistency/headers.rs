@@ -1,9 +1,8 @@
 //! The headers with which a client identifies a command, so that it can retry it safely.
 //!
-//! A [`Ticket`] is the client's id for a command, from the header `Peer-Request-Id`. A request's
-//! *fingerprint* is a digest of its route and its content. It shows whether a request with a known
-//! id is the same request. A client whose retries differ in their content sends an *intent*, a text
-//! that replaces the content in the fingerprint.
+//! A request's [fingerprint](super) shows whether a request with a known id is the same request. A
+//! client whose retries differ in their content sends an *intent*, a text that replaces the content
+//! in the fingerprint.
 
 use super::Consistency;
 use crate::response::ApiError;

@@ -15,8 +15,7 @@
 //! - The task's node may be a hostile worker. It receives no credentials of the client, and cannot
 //!   redirect the client.
 //!
-//! A *full node* is Swarm's manager: unlike a *worker*, it may view and change the cluster. An
-//! *exec instance* is the engine's object for one `docker exec`.
+//! An *exec instance* is the engine's object for one `docker exec`.
 
 mod audit;
 pub(crate) mod forward;

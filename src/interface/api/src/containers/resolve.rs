@@ -3,8 +3,8 @@
 //! A task's node reports the id of its container, and a worker may lie about it. A reference that
 //! matches several tasks is therefore refused, and a name never depends on a reported id.
 //!
-//! A node restarts a crashed task in a new container. A *row* is one such *attempt* of a task, as
-//! `service ps` lists it. A *slot* is a task's place in its service: a replica's number, or a node.
+//! A node restarts a crashed task in a new container. Each such attempt is a
+//! [row](crate::handlers::tasks) of `service ps`.
 
 use super::{Destination, TaskOfContainer};
 use crate::render::tasks::{TaskRow, rows};

@@ -1,6 +1,4 @@
-//! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings. A
-//! *route* sends the HTTP requests for a host and a path to a service, and the *edge* is the
-//! listeners that serve the routes on each node.
+//! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings.
 
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};

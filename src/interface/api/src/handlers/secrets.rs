@@ -2,7 +2,7 @@
 //! returned. An *object* is either of them.
 //!
 //! The content of an object never changes: `renew` stores new content as another object. The
-//! cluster stores content *sealed*, which means encrypted.
+//! cluster stores content sealed.
 
 mod renew;
 

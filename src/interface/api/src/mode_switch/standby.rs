@@ -1,10 +1,8 @@
-//! The API of a node on *standby*, whose agent runs but is in no cluster. It behaves like a Docker
-//! Engine outside a swarm.
+//! The API of a node on [standby](super). It behaves like a Docker Engine outside a swarm.
 //!
 //! `swarm init` and `swarm join` are sent to the agent as a [`StandbyRequest`]. Requests that are
-//! unrelated to swarms are forwarded to the local engine. A *locked* node is in a cluster, but
-//! needs the unlock key to read its state. It behaves in the same way, but accepts `swarm unlock`
-//! instead.
+//! unrelated to swarms are forwarded to the local engine. A locked node behaves in the same way,
+//! but accepts `swarm unlock` instead.
 
 mod bootstrap;
 

@@ -1,7 +1,6 @@
 //! Cluster JSON for `/swarm`, the `Swarm` section of `/info`, and `/peer/status`.
 //!
-//! A *full node* is reported as Swarm's manager. A *condition* is a problem that the cluster has
-//! found, with its fix.
+//! A full node is reported as Swarm's manager.
 
 use super::nodes::{liveness, state};
 use super::{tls_info, version};

@@ -1,7 +1,7 @@
 //! JSON for HTTP routes, their certificates, and the settings of HTTPS.
 //!
-//! A *route* sends the HTTP requests for a host and a path to a service. Its JSON lists all of its
-//! problems, and has the state of the first one that makes requests fail.
+//! A route's JSON lists all of its problems, and has the state of the first one that makes requests
+//! fail.
 
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_api_types::{HttpRoute, RouteState, TlsCertificate, TlsSettings};

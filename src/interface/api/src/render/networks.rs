@@ -1,7 +1,4 @@
 //! Docker's `NetworkResource`, and the addresses of services and tasks.
-//!
-//! A *node-local* network has a driver other than `overlay`: each node has a separate network of
-//! that name. The *ingress* network is the overlay that carries published ports.
 
 use super::version;
 use peer_api_types::{

@@ -1,7 +1,7 @@
 //! Docker's `Node` object. Every full node is reported as a manager.
 //!
-//! A *full node* is one that may view and change the cluster, unlike a worker. A node's
-//! *description* is what it reports about itself, and is absent until its first report arrives.
+//! A node's *description* is what it reports about itself, and is absent until its first report
+//! arrives.
 
 use super::{tls_info, version};
 use peer_api_types::{

@@ -1,7 +1,6 @@
 //! The routes of the API. `table` lists them, and this module defines the table's columns.
 //!
-//! A *full node* is what Docker calls a manager. A *worker* only runs tasks, and *relays* the
-//! connections of its TCP API to a full node.
+//! A worker relays the connections of its TCP API to a full node.
 //!
 //! # Invariants
 //!

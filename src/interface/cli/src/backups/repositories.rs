@@ -1,5 +1,4 @@
-//! `peer volume repo`: manages the restic repositories that hold backups. An *operation* is a
-//! backup or a check of one repository.
+//! `peer volume repo`: manages the restic repositories that hold backups.
 
 mod access;
 mod operation;

@@ -1,7 +1,7 @@
 //! Request ids and retries for the requests that change the cluster.
 //!
-//! Each such *command* has a random id, and the cluster executes an id at most once. If the result
-//! of an attempt is unknown, the client therefore sends the command again with the same id.
+//! Each such command has a random id, and the cluster executes an id at most once. If the result of
+//! an attempt is unknown, the client therefore sends the command again with the same id.
 //!
 //! The id is sent as a [`Ticket`], whose `since` is `None` in a first attempt. In a retry, it is an
 //! index that the cluster's log of commands had reached before the first attempt. Only a later

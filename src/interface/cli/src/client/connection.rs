@@ -1,7 +1,7 @@
 //! Opens a connection to the agent for one request, over a unix socket, TLS or SSH.
 //!
 //! It also records two headers of each response: the index that the cluster's log has reached, and
-//! whether the response is *stale*, which means that no quorum has confirmed the agent's state.
+//! whether the response is [stale](super).
 
 use super::message::{RequestBody, build_request, connection_lost, error_from_response, read_text};
 use super::{ApiError, ApiResult, Client, connect_error, parse_socket_path};

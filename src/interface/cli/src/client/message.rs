@@ -1,8 +1,7 @@
 //! Builds HTTP requests and their paths, and reads the responses.
 //!
-//! A *command* is a request that changes the cluster. Its id lets the agent recognize a retry. Its
-//! optional *intent* is a digest of the command line, by which the agent checks that a retry is the
-//! same change.
+//! A command's id lets the agent recognize a retry. Its optional *intent* is a digest of the
+//! command line, by which the agent checks that a retry is the same change.
 
 use super::{ApiError, ApiResult, Upload};
 use crate::error::CliError;

@@ -2,7 +2,7 @@
 //!
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
 //! timeout, except for the body of a streaming response. A POST, PUT or DELETE request is a
-//! *command*: it has an id, and is retried if its outcome is unknown (see `commands`).
+//! command: it has an id, and is retried if its outcome is unknown (see `commands`).
 //!
 //! A response is *stale* if no quorum has confirmed that the agent's state is current.
 

@@ -1,7 +1,4 @@
 //! `peer status`: prints a summary of the cluster, as this node sees it.
-//!
-//! A *voter* is a node that takes part in the election of the leader. A *condition* is a problem
-//! that the cluster has found, with its fix.
 
 use crate::client::Client;
 use crate::console::Console;

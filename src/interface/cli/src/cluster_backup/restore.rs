@@ -1,5 +1,5 @@
 //! The flags with which `peer start` creates a cluster from a backup. The backup is either an
-//! encrypted file, or a *snapshot* in a restic repository.
+//! encrypted file, or a snapshot in a restic repository.
 
 use super::passphrase::{prompt, read_passphrase};
 use crate::backups::repositories;

@@ -1,7 +1,4 @@
-//! Replaces the field paths in errors and warnings with Compose keys.
-//!
-//! A *field path* names a field in Docker's JSON, such as `EndpointSpec.Ports[0].TargetPort`. A
-//! *release* is one deploy of a whole stack.
+//! Replaces the [field paths](super) in errors and warnings with Compose keys.
 
 use super::table::ComposeKey;
 use super::{label_key, last_field_name, look_up};

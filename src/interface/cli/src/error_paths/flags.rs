@@ -1,6 +1,4 @@
-//! Replaces the field paths in errors and warnings with command-line flags.
-//!
-//! A *field path* names a field in Docker's JSON, such as `EndpointSpec.Ports[0].TargetPort`.
+//! Replaces the [field paths](super) in errors and warnings with command-line flags.
 
 use super::table::Flag;
 use super::{label_key, last_field_name, look_up};

@@ -1,8 +1,9 @@
 //! Translation of the field paths in the agent's errors and warnings.
 //!
-//! The agent names a field of Docker's JSON, which the user has never written. [`flags`] replaces
-//! it with the flag that sets it, and [`compose_keys`] with the key in a Compose file. Both read
-//! `table`. Other messages are unchanged.
+//! A *field path* names a field in Docker's JSON, such as `EndpointSpec.Ports[0].TargetPort`. The
+//! user has never written that path. [`flags`] replaces it with the flag that sets it, and
+//! [`compose_keys`] with the key in a Compose file. Both read `table`. Other messages are
+//! unchanged.
 
 pub mod compose_keys;
 pub mod flags;

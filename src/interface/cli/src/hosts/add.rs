@@ -7,7 +7,7 @@
 //! 3. makes the host *prove* that it has that node's key, because a host could report any node (see
 //!    [`super::proof`]);
 //! 4. sets the node's labels;
-//! 5. *commits* the changes. Until then, the host undoes them when its shell closes.
+//! 5. [commits](super::shell) the changes. Until then, the host undoes them when its shell closes.
 //!
 //! If a host fails, its token is revoked, and a node that has joined with that token is removed.
 

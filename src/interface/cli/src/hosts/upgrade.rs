@@ -5,8 +5,8 @@
 //!
 //! 1. It checks every host. A host is not trusted, so it must prove that it has its node's key.
 //! 2. It uploads the release to every host. No agent has changed so far.
-//! 3. It restarts one agent after the other, and *commits* each upgrade once the node is healthy.
-//!    Without a commit, the script restores the old binary when the shell closes.
+//! 3. It restarts one agent after the other, and [commits](super::shell) each upgrade once the node
+//!    is healthy. Without a commit, the script restores the old binary when the shell closes.
 //!
 //! The leader is last, so that the cluster needs only one election.
 

@@ -1,7 +1,7 @@
 //! `peer tls renew`: requests a new certificate for a host, and waits for the result.
 //!
-//! The cluster *orders* a certificate from an ACME CA, and repeats a failed *attempt* later. The
-//! wait succeeds when the serial number changes, and fails if the next attempt is in the future.
+//! The cluster orders a certificate from an ACME CA, and repeats a failed *attempt* later. The wait
+//! succeeds when the serial number changes, and fails if the next attempt is in the future.
 
 use super::{CERTIFICATES_PATH, is_ordered, print_warnings, whole_seconds};
 use crate::client::{ApiResult, Client, with_query};

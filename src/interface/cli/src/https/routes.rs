@@ -1,6 +1,6 @@
 //! `peer route`, and the URLs that a deploy prints for the routes of its services.
 //!
-//! A *route* maps a host and a path to a service's port, or to a redirect. It is a service label.
+//! A route is a service label. It leads to a service's port, or to a redirect.
 
 use super::maintenance::{self, MaintenanceCommand};
 use crate::client::{ApiResult, Client};

@@ -1,8 +1,9 @@
 //! Scheduled jobs, pre-start hooks and one-off commands. This file reads their runs, and the
 //! submodules have their commands and flags.
 //!
-//! A *run* is one numbered execution of a job. A *pre-start hook* runs before the tasks of a new
-//! revision start. A service *owns* the jobs that run its hook and its one-off commands.
+//! A *pre-start hook* runs before the tasks of a new revision start. It consists of *steps*, each
+//! of which is one run of a job. A service *owns* the jobs that run its hook and its one-off
+//! commands.
 
 pub mod cancel;
 pub mod flags;

@@ -1,13 +1,5 @@
-//! The second half of a move from Swarm to peer: Swarm's tasks stop, and peer's remaining tasks
-//! start.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
-//!   before it starts in the other.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - A service is *unmoved* until Swarm is requested to stop it, and *unfinished* until its move is
-//!   complete.
+//! The second half of a [move](crate::migrate) from Swarm to peer: Swarm's tasks stop, and peer's
+//! remaining tasks start.
 //!
 //! The early services already run on peer. The remaining steps are:
 //!

@@ -1,9 +1,4 @@
-//! The journal of a migration: one label on each Swarm service that was stopped.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - A *revert* moves them from peer back to Swarm.
-//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
-//!   nodes*.
+//! The journal of a [migration](crate::migrate): one label on each Swarm service that was stopped.
 //!
 //! The label is written in the same update that stops the service, and removed in the last update
 //! of its revert. It holds the progress of the move, and the original values of the two fields that

@@ -7,19 +7,21 @@
 //!   storage. A service without a stack counts as a stack of its own.
 //! - A *move* has two parts. The *preparation* interrupts nothing: it starts on peer only the
 //!   services that may run in both clusters at once. The *cutover* stops the services in Swarm, and
-//!   starts the remaining ones on peer. A *revert* undoes a move. To *finalize* is to remove the
-//!   stopped services from Swarm.
+//!   starts the remaining ones on peer. A *revert* undoes a move. A service's *copy* is the service
+//!   that the migration has created for it on peer. To *finalize* is to remove the stopped services
+//!   from Swarm.
 //! - An *early* service may run in both clusters at once. In both directions, it starts first and
-//!   stops last. Every other service is *late*.
+//!   stops last. Every other service is *late*, and must stop in one cluster before it starts in
+//!   the other.
 //! - The *journal* is a label on each stopped Swarm service. Its *entry* has the service's *phase*,
 //!   and its state before the move: the replica count, the placement and the number of running
 //!   tasks.
 //! - A service is *unmoved* while it has no journal entry, and *unfinished* until its move is
 //!   complete. A group is *interrupted* while Swarm has stopped a service that is not known to run
 //!   on peer. This state is unrelated to the *interrupt* error, which means Ctrl-C.
+//! - A *problem* prevents the migration, and a *difference* is only reported.
 //! - A service has *local data* if it uses volumes or writes to host paths that exist only on its
-//!   nodes. Those are its *data nodes*. A *binding* is peer's record of the node that has a volume,
-//!   which keeps the volume's task there.
+//!   nodes. Those are its *data nodes*.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The mapping from Swarm's nodes to the peer nodes on the same machines.
 //!
-//! A *revert* moves services back to Swarm. It briefly pauses nodes there, in order to steer each
-//! replica to its data.
+//! A [revert](crate::migrate) briefly pauses nodes in Swarm, in order to steer each replica to its
+//! data.
 
 use peer_api_types::{Availability, Node, NodeRole, NodeState};
 

@@ -1,8 +1,5 @@
 //! Copies node settings, networks, configs and secrets from Swarm to peer.
 //!
-//! - A *machine* is a host that is a node of both clusters.
-//! - An *unmoved* service is one that the migration has not stopped in Swarm yet.
-//!
 //! Nodes also get two kinds of labels, which the services' constraints on peer refer to:
 //!
 //! - [`ROLE_LABEL`] holds the machine's role in Swarm. Roles are not copied, so if they differ, a

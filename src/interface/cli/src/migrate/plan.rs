@@ -1,9 +1,6 @@
-//! The plan of a migration. It is computed without any request, from two [`Inventory`] values that
-//! list the objects of Swarm and of peer. `problems` checks the plan, and `render` prints it.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
+//! The plan of a [migration](crate::migrate). It is computed without any request, from two
+//! [`Inventory`] values that list the objects of Swarm and of peer. `problems` checks the plan, and
+//! `render` prints it.
 
 mod group;
 mod problems;

@@ -1,19 +1,14 @@
-//! The first half of a move from Swarm to peer, which interrupts nothing.
+//! The first half of a [move](crate::migrate) from Swarm to peer, which interrupts nothing.
 //!
-//! - A *group* is a set of stacks that move together. It is *interrupted* if an earlier command has
-//!   stopped some of its services in Swarm and has not finished.
-//! - A service is *unmoved* until Swarm is requested to stop it. Its `journal.running` is the
-//!   number of its tasks that ran in Swarm.
-//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
-//!   before it starts in the other.
+//! A service's `journal.running` is the number of its tasks that ran in Swarm.
 //!
 //! The steps are:
 //!
 //! 1. Start the early services on peer.
 //! 2. Pull the images of the late services, to shorten their interruption.
 //! 3. Wait for the tasks of the early services.
-//! 4. *Bind* the volumes: record on peer which node has the data of each. This is unrelated to bind
-//!    mounts. The agents first adopt the anonymous ones, so that Swarm cannot delete them.
+//! 4. Bind the volumes on peer. This is unrelated to bind mounts. The agents first adopt the
+//!    anonymous ones, so that Swarm cannot delete them.
 
 mod pull;
 

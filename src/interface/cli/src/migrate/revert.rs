@@ -1,11 +1,5 @@
-//! Moves services from peer back to Swarm, from any point of a move or of an earlier revert.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
-//!   before it starts in the other.
-//! - A service's *copy* is the service that the migration has created for it on peer.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
+//! Moves services from peer back to Swarm, from any point of a [move](crate::migrate) or of an
+//! earlier revert.
 //!
 //! The order mirrors a move, so that only the late services are interrupted:
 //!

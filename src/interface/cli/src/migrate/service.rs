@@ -1,14 +1,8 @@
-//! The plan for one service: its spec on peer, where its data is, and what differs afterwards.
+//! The [migration](crate::migrate) plan for one service: its spec on peer, where its data is, and
+//! what differs afterwards.
 //!
 //! `translate` rewrites the spec, `data` locates the data, and `conflicts` compares two services.
 //! `anonymous` finds the volumes that the spec does not name.
-//!
-//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
-//!   before it starts in the other.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
-//!   there.
 
 mod anonymous;
 mod conflicts;

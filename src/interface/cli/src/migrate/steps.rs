@@ -1,12 +1,11 @@
 //! The three commands of a migration:
 //!
-//! - `peer migrate` *moves* services from Swarm to peer.
+//! - `peer migrate` moves services from Swarm to peer.
 //! - `peer migrate revert` takes them back.
 //! - `peer migrate finalize` removes the stopped services from Swarm.
 //!
-//! Each checks the plan, prints it, prompts for confirmation and then acts on whole groups. A
-//! *group* is a set of stacks that share a network or storage. It is *interrupted* if an earlier
-//! command has stopped some of its services in Swarm and has not finished.
+//! Each checks the plan, prints it, prompts for confirmation and then acts on whole
+//! [groups](crate::migrate).
 
 use super::journal::{self, Phase};
 use super::plan::{Group, Progress};

@@ -1,7 +1,6 @@
 //! `peer node update`, `peer node promote` and `peer node demote`.
 //!
-//! A *full node* is what Docker's API calls a manager. A volume is *bound* to the node that has its
-//! data, so its tasks cannot leave that node during a drain.
+//! The tasks of a bound volume cannot leave its node during a drain.
 
 use super::drain::{self, Drain, Goal};
 use super::no_such_node;

@@ -1,8 +1,4 @@
-//! The progress lines and the result of a canary release.
-//!
-//! A release gives the new revision a share of the traffic in each of its *steps*. The *verdict* is
-//! the result of comparing that traffic with the stable revision's. A release that has passed all
-//! steps is *promoted*.
+//! The progress lines and the result of a [canary release](crate::canary).
 
 use super::display::{CANARY_LINE, ProgressDisplay};
 use crate::canary;

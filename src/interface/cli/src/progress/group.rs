@@ -1,6 +1,5 @@
 //! The progress of the services of a release, with one line each.
 //!
-//! A *release* is one deploy of a stack. A *canary release* is the stepwise update of one service.
 //! The group only displays. The cluster decides how the release ends.
 
 use super::hints::{FIX_LINE, HINT_LINE, interrupt_hint, show_advice};

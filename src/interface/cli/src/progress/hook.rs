@@ -1,7 +1,4 @@
-//! The progress line of a pre-start hook, and the output of a hook that has failed.
-//!
-//! A *pre-start hook* runs before the tasks of a new revision start. It consists of *steps*, each
-//! of which is one run of a job.
+//! The progress line of a [pre-start hook](crate::jobs), and the output of a hook that has failed.
 
 use super::counts::MAX_ERROR_CHARS;
 use super::crashes::mask_environment;

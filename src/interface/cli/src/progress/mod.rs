@@ -1,6 +1,6 @@
 //! Waits for a service to converge and displays the progress, like the docker CLI.
 //!
-//! The cluster decides how the wait ends. Its *verdict* on the change is, for example, in progress,
+//! The cluster decides how the wait ends. Its verdict on the change is, for example, in progress,
 //! converged or rolled back (see [`verdict`]). The task counts and the countdown of the monitor
 //! period are only displayed. The wait succeeds early if a canary release reaches a step that only
 //! an operator can end.

@@ -1,7 +1,4 @@
 //! Reads the cluster's verdict on the change that a command waits for.
-//!
-//! A *verdict* is the outcome of one revision of a service: in progress, converged, or a kind of
-//! failure with its cause.
 
 use super::canary::CanaryProgress;
 use super::{Operation, WaitTarget};

@@ -3,11 +3,7 @@
 //! [`ServiceWatcher::step`] is one round: it reads the cluster's verdict, updates the display, and
 //! checks the time limits.
 //!
-//! The *verdict* is the outcome of the awaited revision: in progress, converged, or a failure.
 //! `target.operation` is what the command did. It determines which verdicts are a success.
-//!
-//! A *canary release* gives the new revision a share of the traffic in steps, and is *promoted*
-//! after the last one. A *pre-start hook* is a job that must succeed before the new tasks start.
 
 use super::canary::CanaryProgress;
 use super::countdown::{Countdown, monitor_period};

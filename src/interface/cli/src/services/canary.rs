@@ -1,8 +1,8 @@
 //! The flags that set a canary policy, and `peer service promote` and `peer service abort`.
 //!
-//! A *canary release* gives a new revision a share of the traffic in each of its steps. A *preview
-//! port* reaches only that revision. A service label holds each port's options and its *access*:
-//! `listen` and `allow`, which restrict the local addresses and the clients.
+//! A *preview port* reaches only the new revision of a canary release. A service label holds each
+//! port's options and its *access*: `listen` and `allow`, which restrict the local addresses and
+//! the clients.
 
 use super::flags::{WaitArgs, edit_list};
 use super::write::AcceptedWrite;

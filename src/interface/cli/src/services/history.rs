@@ -1,7 +1,6 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
 //!
-//! A revision's *verdict* is the outcome of its rollout, with the cause of a failure. A *release*
-//! here is its canary release, which is *promoted* once it has passed all steps.
+//! A *release* here is a revision's [canary release](crate::canary).
 
 use super::revision_summary;
 use crate::canary;

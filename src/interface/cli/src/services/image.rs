@@ -1,6 +1,5 @@
-//! Resolution of the image for `service create` and `service update`.
-//!
-//! To *pin* an image is to add its current digest to the spec, so that all nodes run the same one.
+//! Resolution of the image for `service create` and `service update`, which
+//! [pin](crate::images::reference) it.
 
 use super::flags::CommandOptions;
 use crate::client::Client;

@@ -3,6 +3,8 @@
 //! Invariant: after its build, an image is used only by its id. Another deploy on the same machine
 //! can give its name to another image at any time.
 //!
+//! A *base* is an image that a build reads, as in `FROM`.
+//!
 //! `jobs` orders the builds, `local` gets their images from an engine, and `promotion` takes them
 //! from another stack instead. `builder` converts the keys of a build to flags, `run` runs it, and
 //! `record` describes its result.

@@ -6,8 +6,7 @@
 //! difference between those two is merged into the stored manifest. `scope` then limits a
 //! change of variables to the services that use them.
 //!
-//! A *release* is one deploy of a stack, and its *manifest* has the resulting specs and objects. To
-//! *pin* an image is to add its digest. `Dialect::Project` marks a stack from `peer deploy`.
+//! `Dialect::Project` marks a stack from `peer deploy`.
 
 mod merge;
 mod scope;

@@ -1,7 +1,7 @@
 //! `peer stack diff`, and the printed form of a release's plan.
 //!
-//! A *release* is one deploy of a stack. The CLI sends it as a *proposal*, and the agent returns
-//! the *plan*: the changes that it would make.
+//! The CLI sends a release as a *proposal*, and the agent returns the *plan*: the changes that it
+//! would make.
 
 use super::deploy::{ComposeArgs, reserve_stdout};
 use super::masking::{MaskedDifference, mask};

@@ -1,15 +1,13 @@
 //! Selection of the image that a deploy gives a service.
 //!
 //! A new version of a database may upgrade its files, after which the old version cannot read them.
-//! The image of a service with a *bound* volume, one that is tied to the node with its data,
-//! therefore changes only on request: a moved tag does not upgrade it, and the rollback of a stack
-//! does not downgrade it. An image that `peer deploy` builds is the user's own application, and is
-//! exempt.
+//! The image of a service with a bound volume therefore changes only on request: a moved tag does
+//! not upgrade it, and the rollback of a stack does not downgrade it. An image that `peer deploy`
+//! builds is the user's own application, and is exempt.
 //!
 //! A failed lookup changes no service that already has the image.
 //!
-//! To *pin* an image is to add its tag's current digest. A tag has *moved* if the registry now has
-//! another digest for it. The *plan* is the list of changes that the deploy prints.
+//! A tag has *moved* if the registry now has another digest for it.
 
 use super::DeployedServices;
 use crate::client::{ApiError, Client};

@@ -1,7 +1,7 @@
 //! `peer stack`, `peer deploy` and `peer env`: the commands for a whole stack.
 //!
-//! Names and labels match `docker stack`, so each tool sees the other's stacks. A change of a stack
-//! is a *release*. The client prepares and submits it, and the cluster carries it out.
+//! Names and labels match `docker stack`, so each tool sees the other's stacks. The client prepares
+//! and submits a release, and the cluster carries it out.
 //!
 //! - The commands: `deploy`, `project_deploy`, `diff`, `env`, `rollback`, `cancel`, `history`,
 //!   `listing`, `logs`, `stats` and `remove`. `target` has the arguments that name a stack.

@@ -2,8 +2,7 @@
 //!
 //! Only the release's state decides the result. The progress of its services is only displayed.
 //!
-//! A *release* is one numbered deploy or rollback of a stack. Its *manifest* has the specs from the
-//! Compose files. A `ServiceGroup` draws the progress of several services.
+//! A `ServiceGroup` draws the progress of several services.
 
 mod failures;
 mod logs;

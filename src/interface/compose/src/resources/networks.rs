@@ -1,7 +1,4 @@
 //! The top-level networks of a Compose file.
-//!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`.
 
 use super::{ResolvedName, labels_with_namespace, resolve_name};
 use crate::context::Context;

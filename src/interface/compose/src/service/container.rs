@@ -1,8 +1,5 @@
 //! Conversion of the keys of a service that become its [`ContainerSpec`].
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`.
-//!
 //! `omit_empty` turns zero, `false` and empty values into `None`, as Docker omits them.
 //! `report.record_applied` notes, for a warning, a value that `docker stack deploy` would ignore.
 

@@ -1,7 +1,6 @@
 //! Conversion of a service's `networks` and `network_mode`.
 //!
-//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
-//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
+//! [`Rule`] lists the differences between a project and a stack.
 
 use super::{DeclaredResources, UsedResources};
 use crate::context::{Context, LoadReport};

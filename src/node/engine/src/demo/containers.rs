@@ -1,7 +1,4 @@
 //! Simulated containers of the demo engine, and their lifecycle.
-//!
-//! A container's *owner* is the cluster and node that created it. Its *plan* describes how to
-//! create it. Each restart of a task is a new *attempt*, with its own container.
 
 mod addresses;
 mod process;

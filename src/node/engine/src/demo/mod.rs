@@ -20,8 +20,6 @@
 //! Each node has two generic resources of kind `demo-slot`, and two named ones of kind `demo-unit`
 //! (north and south). Clones of the engine share its containers and its volumes, so both survive an
 //! agent restart.
-//!
-//! A container's *owner* is the cluster and node that created it.
 
 mod containers;
 mod files;

@@ -1,6 +1,4 @@
 //! Volumes of the demo engine. The content of a volume is a tar archive in memory.
-//!
-//! A *copy* is a volume that was written from an archive, and that no task has used yet.
 
 use super::DemoEngine;
 use crate::refused;

@@ -1,9 +1,9 @@
 //! Anonymous volumes that pass from each container of a service to the next.
 //!
 //! Such a volume is created under its [lasting name](peer_model::volumes::names::anonymous_volume).
-//! A container can also have one under the engine's random name, from before its service kept
-//! them. Docker cannot rename a volume, so it is *adopted*: its lasting name stands for the random
-//! one on this node from then on.
+//! A container can also have one under the engine's random name, from before its service kept them.
+//! Docker cannot rename a volume, so it is adopted: its lasting name stands for the random one on
+//! this node from then on.
 //!
 //! The *lasting name* is the same for the successive containers, and is the name that the cluster
 //! uses.

@@ -1,4 +1,4 @@
-//! Watcher of the standalone containers on cluster networks: those that belong to no task.
+//! Watcher of the standalone containers on cluster networks.
 //!
 //! It reports the node's *attachments*: those containers, and the networks that they use. Two
 //! guards add a network whose container does not run yet:
@@ -11,9 +11,6 @@
 //! and the result is reported if it has changed. Nothing is reported while the engine is
 //! unreachable, so an agent that restarts does not withdraw its containers. A scan also removes the
 //! bridges that no container refers to.
-//!
-//! A *bridge* is the engine's network that implements a cluster network on this node. The *router*
-//! is the network namespace that connects the bridges to other nodes.
 
 mod inspection;
 mod requests;

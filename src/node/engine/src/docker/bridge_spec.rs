@@ -1,9 +1,9 @@
 //! Conversion of a cluster network to the body of Docker's `POST /networks/create`.
 //!
 //! An *overlay*, which spans nodes, becomes a bridge on each node: see [`request`]. The node's
-//! *router* connects that bridge to the other nodes. A *node-local* network, such as a macvlan,
-//! keeps its driver: see [`node_local_request`]. A *block* is the part of an overlay's subnet that
-//! the leader has allocated to this node's *standalone* containers, which are not tasks.
+//! router connects that bridge to the other nodes. A *node-local* network, such as a macvlan, keeps
+//! its driver: see [`node_local_request`]. A *block* is the part of an overlay's subnet that the
+//! leader has allocated to this node's standalone containers.
 
 use super::refused;
 use bollard::models::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};

@@ -1,5 +1,5 @@
 //! Removal of the unused images that this agent downloaded. The [ledger](super::image_ledger) lists
-//! them. A *copy* is an image from a push or from another node.
+//! them.
 //!
 //! An image is removed only if all of its names are in the ledger. The agent removes those names
 //! one by one, without force, and the engine deletes the image with its last name. A tag that a

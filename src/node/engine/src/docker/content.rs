@@ -2,9 +2,9 @@
 //! `peer deploy` has pushed as an image.
 //!
 //! Docker before version 28 cannot mount an image. Each mount therefore gets a volume of its own,
-//! which the engine fills when it creates a *helper container* of the image. The helper never runs.
-//! A mount that [protects the image's files](spec::Mount::protects_image_files) is filled in the
-//! same way, from the task's own image.
+//! which the engine fills when it creates a [helper container](super::volumes) of the image. The
+//! helper never runs. A mount that [protects the image's files](spec::Mount::protects_image_files)
+//! is filled in the same way, from the task's own image.
 //!
 //! Invariant: a volume is filled just before its container is created, and is removed with that
 //! container. No container can therefore find a volume that is only partly filled.

@@ -1,5 +1,4 @@
-//! Conversion of a container *plan*, the core's description of a task's container, to the body of
-//! Docker's `POST /containers/create`.
+//! Conversion of a container plan to the body of Docker's `POST /containers/create`.
 
 mod defaults;
 pub(super) mod relabel;

@@ -5,9 +5,6 @@
 //!
 //! A mounted path can also be a single file. Its archive is that of a directory with the one entry
 //! [`FILE_ENTRY`], so that no other code distinguishes the two.
-//!
-//! A *helper container* has an empty image and never runs. It only gives the engine's archive API
-//! access to its mount.
 
 mod replace;
 

@@ -1,8 +1,8 @@
 //! DNS settings of containers on the cluster network.
 //!
 //! The engine's resolver forwards the names that it does not know to the container's DNS servers,
-//! of which the first is the *router*, the node's gateway to the cluster's networks. In two cases
-//! the resolver does not forward, and the container gets a `resolv.conf` of its own:
+//! of which the first is the router. In two cases the resolver does not forward, and the container
+//! gets a `resolv.conf` of its own:
 //!
 //! - Any `ndots` option stops the forwarding of names without a dot. The option is therefore hidden
 //!   from the engine, and appears only in that file.

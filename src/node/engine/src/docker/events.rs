@@ -3,8 +3,6 @@
 //! The engine emits `die` immediately, but responds to a stop request only after tearing down the
 //! container's network and volumes. Completing a stop on the event saves about a fifth of the time
 //! needed to replace a task.
-//!
-//! The *owner* is the cluster and node whose containers this agent manages.
 
 use super::observe::{LIST_TIMEOUT, owner_filter};
 use super::{DockerEngine, lock, to_op_error};

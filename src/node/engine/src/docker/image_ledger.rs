@@ -3,9 +3,9 @@
 //! Invariant: an image is listed only if the engine did not have it before the agent's download. A
 //! *name* (a tag or a digest reference) is listed only if that download created it.
 //!
-//! There is one exception. The agent adds its own tag to a *copy*, an image from a push or from
-//! another node. If the user already had that image, it is listed too, because the agent's tag
-//! would otherwise keep every old build from being pruned.
+//! There is one exception. The agent adds its own tag to a [copy](super::images). If the user
+//! already had that image, it is listed too, because the agent's tag would otherwise keep every old
+//! build from being pruned.
 //!
 //! An entry is written after the download. An agent that is killed in between therefore keeps one
 //! image too many. An entry written in advance could make the cleanup remove an image that a user

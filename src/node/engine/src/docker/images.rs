@@ -2,7 +2,8 @@
 //! `load` stores a received one. See also [`crate::images`].
 //!
 //! - A *pinned* reference has a digest.
-//! - A *copy* is an image that came from another node. The engine has it under a *local tag*.
+//! - A *copy* is an image that came from a push or from another node. The engine has it under a
+//!   *local tag*, which is derived from its digest.
 //! - Nodes exchange an image that has only a tag under a *tag alias*: a reference whose digest is
 //!   derived from the name and the tag.
 

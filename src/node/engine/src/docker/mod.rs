@@ -9,9 +9,6 @@
 //!
 //! This file has the client and the `Engine` trait, which shows the module behind each operation.
 //! `op_create` and `op_stop` have the two long operations, and `observe` has the list.
-//!
-//! The *owner* is the cluster and node that a container belongs to. Its *ownership labels* record
-//! the owner, the task and the *attempt*, which numbers a task's successive containers.
 
 mod anonymous_volumes;
 mod api_socket;

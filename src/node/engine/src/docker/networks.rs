@@ -15,7 +15,7 @@
 //!
 //! This file has the types and the queries. `creation` and `removal` change the bridges.
 //!
-//! The *router* is a network namespace that a separate daemon configures.
+//! A separate daemon configures the router.
 
 mod bridges;
 mod conflict;

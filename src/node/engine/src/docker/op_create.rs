@@ -3,10 +3,7 @@
 //! The container refers to its volumes, bridges and files, so those are prepared first. Its
 //! networks are connected once it exists. [`create`] builds the body of the request.
 //!
-//! *Content* is the files of a project that `peer deploy` has pushed. They are mounted as volumes.
-//!
-//! A *plan* describes the container to create. A *bridge* is the engine's network that implements a
-//! cluster network on this node.
+//! [Content](super::content) is mounted as volumes.
 
 use super::attachments::NetworkRequest;
 use super::errors::{status, to_op_error};

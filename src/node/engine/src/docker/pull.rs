@@ -1,12 +1,12 @@
 //! Image pulls.
 //!
-//! A *pinned* reference, which has a digest, is immutable, so a local image is enough. A tag may
-//! have moved, so the registry is queried first. The local image is the fallback if the registry is
-//! slow or lacks the image. Concurrent pulls of one image share a single request.
+//! A pinned reference is immutable, so a local image is enough. A tag may have moved, so the
+//! registry is queried first. The local image is the fallback if the registry is slow or lacks the
+//! image. Concurrent pulls of one image share a single request.
 //!
 //! An image that was pushed to the cluster comes from another node. So does any image that its
-//! registry fails to deliver. The engine cannot look up such a *copy* by digest, so it is stored
-//! under a *local tag* that is derived from the digest.
+//! registry fails to deliver. The engine cannot look up such a [copy](super::images) by digest, so
+//! it is stored under a local tag.
 
 use super::{DockerEngine, lock, status, to_op_error};
 use crate::images::ImageError;

@@ -4,9 +4,9 @@
 //! therefore mounts a volume in a *helper container* of an empty image, which is never started.
 //! With that access, it reads the files itself, because the engine's archives lack attributes.
 //!
-//! A *copy* is a volume that was written from an archive, and that no task has used yet. The labels
-//! of a volume cannot change, so the name of the helper container records the [`CopyState`]. The
-//! container also keeps `docker volume prune` from removing the copy.
+//! The labels of a volume cannot change, so the name of the helper container records the
+//! [`CopyState`] of a [copy](crate::volumes). The container also keeps `docker volume prune` from
+//! removing the copy.
 //!
 //! A volume's name can stand for a [host directory](super::directories), or for an [anonymous
 //! volume](super::anonymous_volumes) that has a random name in the engine.

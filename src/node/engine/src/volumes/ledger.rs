@@ -2,12 +2,9 @@
 //!
 //! It records five things:
 //!
-//! - The incomplete *copies*, which are volumes that are written from an archive. A *replacement*
-//!   is a copy for which an existing volume of its name was removed.
-//! - The *adopted* anonymous volumes, for which the cluster's name stands for the engine's random
-//!   one.
-//! - The volume that has the data of each *binding*, the cluster's record of the node that has a
-//!   volume's data.
+//! - The incomplete [copies](super), and whether each is a replacement.
+//! - The [adopted](super::adoption) anonymous volumes.
+//! - The volume that has the data of each binding.
 //! - The [lineage](super::lineage) of the volumes that were moved.
 //! - The [copies of standby volumes](super::standby).
 //!

@@ -1,8 +1,8 @@
 //! The proof that a volume is only an earlier state of the data that is now on another node.
 //!
 //! A move passes the data's *origin* on to the new copy, and marks the old one as *outdated*. An
-//! import, a restore, a release or a return to an old copy starts another origin. A later move may
-//! therefore overwrite an outdated copy of its own origin, unless its files have changed since.
+//! import, a restore, an unbinding or a return to an old copy starts another origin. A later move
+//! may therefore overwrite an outdated copy of its own origin, unless its files have changed since.
 
 use super::{Identity, Volumes};
 use crate::AnyEngine;

@@ -8,7 +8,6 @@
 //! therefore also records which copies are incomplete, and which volume has the data that the
 //! cluster expects on this node.
 //!
-//! - A *binding* is the cluster's record of the node that has a volume's data.
 //! - A *replacement* removes a volume, and then writes a copy under its name.
 //! - A *pre-copy* sends a volume's large files while its tasks still run.
 //!

@@ -1,7 +1,6 @@
 //! The calls of a transfer with a pre-copy. The module `pre_copy` explains its two passes.
 //!
-//! The first pass, the *pre-copy*, sends a volume's large files while its tasks still run. The
-//! second sends the rest after they have stopped. Both form one tar archive.
+//! Both passes form one tar archive.
 
 use super::pre_copy::{PreCopy, PreCopyRole};
 use super::{Activity, Volumes, flush, on_disk, pre_copy, tree};

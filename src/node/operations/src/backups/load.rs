@@ -1,8 +1,8 @@
 //! Turns a dump into the files of its volumes.
 //!
-//! A *dump* is the stored output of a command such as `pg_dump`. The service's restore command
-//! reads it in a new, empty *instance* of the service, which no client can reach. That instance is
-//! then stopped, and its files are restored like the archive of any other backup.
+//! The service's restore command reads the [dump](super) in a new, empty *instance* of the service,
+//! which no client can reach. That instance is then stopped, and its files are restored like the
+//! archive of any other backup.
 //!
 //! # Invariants
 //!

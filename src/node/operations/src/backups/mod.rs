@@ -1,5 +1,6 @@
 //! Runs the backups and checks that the leader has assigned to this agent. A *repository* is the
-//! place where restic stores the backups.
+//! place where restic stores the backups. A *dump* is the stored output of a command such as
+//! `pg_dump`, or the cluster's state. An *archive* has the files of a volume.
 //!
 //! `operation` runs one of them, and `command` runs a command in a task. Manual and scheduled
 //! backups take the same path. No timer runs while the cluster has no repository.

@@ -1,8 +1,7 @@
 //! The run of one backup or check.
 //!
-//! A backup stores *dumps* and *archives*. A dump is the output of a command or the cluster's
-//! state, and an archive has the files of a volume. An upload is *confirmed* once restic has stored
-//! it as a snapshot. A *hold* keeps the tasks of a volume stopped.
+//! A backup stores [dumps and archives](super). An upload is *confirmed* once restic has stored it
+//! as a snapshot.
 //!
 //! # Invariants
 //!

@@ -4,8 +4,8 @@
 //! The checks run on a node, which may see other DNS records and firewalls than clients and the CA
 //! do. All findings are therefore warnings.
 //!
-//! The *edge* is the nodes' proxy for the routes. A *challenge* is a request like that with which
-//! an ACME CA validates a host. A correct response shows that an address leads to the edge.
+//! A *challenge* is a request like that with which an ACME CA validates a host. A correct response
+//! shows that an address leads to the edge.
 //!
 //! Each step has a time limit and a limit on concurrency, and hosts with the same problem share a
 //! finding. Neither the duration nor the size of the report grows with the number of hosts.

@@ -1,7 +1,6 @@
 //! Notes about nodes that make the downtime of a volume's move long.
 //!
-//! A *pre-copy* sends most files while the volume's task still runs. It needs direct access to the
-//! files on both nodes.
+//! A [pre-copy](crate::volumes) needs direct access to the files on both nodes.
 
 use super::MAX_CONCURRENT_NODES;
 use super::systems::NOTE_SEVERITY;

@@ -1,5 +1,5 @@
 //! Check that the machine's firewall admits clients to the published ports, and to those of the
-//! *edge*, the node's HTTP proxy for routes.
+//! edge.
 //!
 //! Either the agent *proxies* a published port through its own socket, or the kernel *forwards* it.
 //! A proxied port obeys any firewall. A forwarded port obeys only a *managed* one: ufw or

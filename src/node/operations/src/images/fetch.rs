@@ -5,9 +5,7 @@
 //!
 //! A worker is not trusted, so its archive is verified against the image's id, which is the digest
 //! of its config. The id comes from the cluster's record if the image was pushed to the cluster,
-//! and otherwise from a full node.
-//!
-//! A *full node* is Swarm's manager, and is trusted.
+//! and otherwise from a full node, which is trusted.
 //!
 //! Every fetched reference has a digest. An image with only a tag is fetched under its *tag alias*,
 //! whose digest is derived from the name and the tag. Such an image can be rebuilt, so

@@ -1,6 +1,6 @@
 //! The connectivity check of `peer network check` and `peer doctor`: every node probes all others.
 //!
-//! A node's *router* carries the containers' traffic to other nodes through a *tunnel*. A path is
+//! A node's router carries the containers' traffic to other nodes through a *tunnel*. A path is
 //! `TunnelBlocked` if the other node's agent responds but its router does not, and `Blocked` if
 //! neither responds.
 

@@ -2,8 +2,8 @@
 //!
 //! Each request uses one QUIC stream between agents, and has one response.
 //!
-//! A node's *router* is the network namespace that connects its containers to other nodes, through
-//! *tunnels*. The agents have their own connections, so these can work while a tunnel is blocked.
+//! The agents have their own connections, so these can work while a router's [tunnel](super::check)
+//! is blocked.
 
 use crate::agent_handle::AgentHandle;
 use futures_util::future::{BoxFuture, join_all};

@@ -1,7 +1,4 @@
 //! Errors of operations on volumes.
-//!
-//! A volume is *bound* to the node that has its data, and a *release* ends that binding. During a
-//! move, a backup or an import, a *hold* keeps the volume's tasks stopped.
 
 use crate::OperationError;
 use peer_api_types::Condition;

@@ -4,8 +4,8 @@
 //! elsewhere. The search binds each volume to the node that has its data. If it cannot tell which
 //! node that is, it binds the volume to [`UNSELECTED_NODE`], and the task waits for an operator.
 //!
-//! To *bind* a volume is to record the node with its data. A *claim* is a task's use of a volume.
-//! The claim of a writer binds its volume, and that of a reader only follows a binding.
+//! A *claim* is a task's use of a volume. The claim of a writer binds its volume, and that of a
+//! reader only follows a binding.
 
 use super::placement::{mounted_names, scheduler_nodes};
 use super::{Endpoint, transfer};

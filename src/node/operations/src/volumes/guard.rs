@@ -1,17 +1,11 @@
 //! Checks that this node still has the data of the volumes that are bound to it.
 //!
-//! A volume is *bound* while a record, its *binding*, names the node with its data. To *release*
-//! the volume is to delete that record.
-//!
 //! The engine creates a missing volume together with a container, so [`GuardedEngine`] checks
 //! before each creation. [`VolumeService::watch`] checks regularly, and reports the result as a
 //! problem of this node. That shows the loss while no task runs, and makes the core hold back the
 //! volume's tasks.
 //!
-//! The regular check also removes what interrupted transfers have left behind.
-//!
-//! A *transfer* is a move or an import of a volume. Its *hold* keeps the volume's tasks stopped. A
-//! *staged* copy has a temporary name until it is complete and replaces the volume.
+//! The regular check also removes what interrupted [transfers](super) have left behind.
 
 mod engine;
 

@@ -1,14 +1,11 @@
-//! The *holds* of one transfer, which keep its volumes' tasks stopped while the data is copied.
-//! Only the hold of a *pre-copy*, a first pass over the files, lets the tasks run.
+//! The holds of one [transfer](super), which keep its volumes' tasks stopped while the data is
+//! copied. Only the hold of a pre-copy lets the tasks run.
 //!
-//! A hold is a field of the volume's *binding*, the record that names the node with its data. Each
-//! write names the version on which it is based, so it fails if the hold has ended in the meantime.
+//! A hold is a field of the volume's binding. Each write names the version on which it is based, so
+//! it fails if the hold has ended in the meantime.
 //!
 //! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
 //! leader ends it otherwise.
-//!
-//! A *transfer* is a move, an import or an export of volumes. The *coordinator* is the node that
-//! runs it.
 
 use super::VolumeError;
 use super::locks::NameGuard;

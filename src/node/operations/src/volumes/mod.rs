@@ -5,9 +5,14 @@
 //! destination reads directly from the source. If the destination is a worker, the coordinator
 //! reads the source and passes the data on.
 //!
+//! A *transfer* is a move, an import or an export of volumes. Its *pre-copy* is a first pass over
+//! the files, while the tasks still run. A *copy* is a volume that a transfer has begun to write,
+//! and that no task has used. A *staged* copy is written under a temporary name, and replaces the
+//! volume when complete.
+//!
 //! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
-//!   `placement` selects the volumes and the destination of a move.
-//!   `space` checks that the data fits there.
+//!   `placement` selects the volumes and the destination of a move. `space` checks that the data
+//!   fits there.
 //! - `existing` finds the data that a node has from before a service.
 //! - `server` executes requests on this node's engine, and `guard` detects lost data on it.
 //! - `protocol` defines the messages between the two.

@@ -1,7 +1,7 @@
 //! Selects the nodes that can take a set of volumes, together with the tasks that use them.
 //!
-//! A volume is *bound* if a record, its *binding*, names the node with its data. Its tasks can run
-//! only there, so a destination must pass the scheduler's checks for all of them.
+//! The tasks of a bound volume can run only on its node, so a destination must pass the scheduler's
+//! checks for all of them.
 
 mod group;
 

@@ -3,17 +3,14 @@
 //! The client sends a [`Request`]. After that, both sides send [`Message`]s at the same time. A
 //! connection to the local node uses the same frames, over a pipe in memory.
 //!
-//! The *coordinator* is the node that received the API request. A volume's *binding* is the
-//! replicated record that names the node with its data. A *hold* on the binding keeps the volume's
-//! tasks stopped while the data is copied. A request names the hold's version, so that the server
-//! can reject it once the binding has changed.
+//! A hold on a binding keeps the volume's tasks stopped while the data is copied. A request names
+//! the hold's version, so that the server can reject it once the binding has changed.
 //!
 //! An archive is a sequence of [`Message::Data`] and a [`Message::End`] with their checksum, so a
 //! broken connection is never mistaken for its end. A working server sends [`Message::Progress`]
 //! regularly. That is also how it detects that the client is gone.
 //!
-//! A *pre-copy* is a first pass over the files, while the tasks still run. A *staged* copy is
-//! written under a temporary name, and replaces the volume only after [`Request::Replace`].
+//! A [staged](super) copy replaces the volume only after [`Request::Replace`].
 
 use super::VolumeError;
 use bytes::Bytes;

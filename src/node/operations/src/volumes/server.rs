@@ -6,14 +6,8 @@
 //! `read` sends the archive of a volume, and `write` receives one. `snapshots` sends those of a
 //! standby volume, and `promotion` completes its failover.
 //!
-//! # Terms
-//!
-//! - The *coordinator* is the node that received the API request.
-//! - A volume's *binding* is the record that names the node with its data. A *hold* on the binding
-//!   keeps the volume's tasks stopped. The binding's version, `view.index`, identifies the hold.
-//! - A *copy* is a volume that a transfer has begun to write, and that no task has used.
-//! - A *staged* copy is written under a temporary name, and replaces the volume when complete.
-//! - A *pre-copy* is a first pass over the files. Its hold lets the tasks run.
+//! The [parent module](super) defines the terms of a transfer. A binding's version, `view.index`,
+//! identifies its hold.
 
 mod promotion;
 mod read;

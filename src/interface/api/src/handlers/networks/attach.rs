@@ -1,8 +1,9 @@
-//! Prevents a standalone container from starting on a cluster network that is being removed.
+//! Prevents a [standalone container](super::standalone) from starting on a cluster network that is
+//! being removed.
 //!
-//! The engine attaches the container to a *bridge*, which is its network that implements a cluster
-//! network on this node. The leader refuses to remove a network that a node reports as in use, but
-//! that report lags behind the engine. A request therefore has these steps:
+//! The engine attaches the container to a [bridge](super). The leader refuses to remove a network
+//! that a node reports as in use, but that report lags behind the engine. A request therefore has
+//! these steps:
 //!
 //! 1. *Claim* the networks, which reports them as in use.
 //! 2. Check that they exist.
@@ -11,8 +12,6 @@
 //!    network is gone, undo step 3.
 //!
 //! Without a quorum, both checks use the local state, so a container can still start.
-//!
-//! A *standalone* container is one that belongs to no service, as from `docker run`.
 
 use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};

@@ -1,8 +1,8 @@
 //! Hides the engine's copies of cluster networks from clients.
 //!
-//! A *bridge* is the network of one engine that implements a cluster network. It has another id
-//! than the cluster network, and outlives it until its last container has stopped. A client that
-//! saw the bridge would take it for a local network of the same name.
+//! A [bridge](super) has another id than the cluster network, and outlives it until its last
+//! container has stopped. A client that saw the bridge would take it for a local network of the
+//! same name.
 
 use crate::Api;
 use crate::render::networks::driver;

@@ -1,7 +1,5 @@
 //! Handler for `POST /networks/create`, which creates either a cluster network or a network of the
 //! local engine.
-//!
-//! The *bridge* of a cluster network is the engine's network that implements it on this node.
 
 use super::{bridges, forward, list_cluster_networks};
 use crate::request::{self, ParsedRequest};

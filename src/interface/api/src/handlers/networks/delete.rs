@@ -1,6 +1,4 @@
 //! Handler for `DELETE /networks/{reference}`.
-//!
-//! A *bridge* is the engine's network that implements a cluster network on this node.
 
 use super::{bridges, find, forward_unless_bridge};
 use crate::render::raw_object::RawObject;

@@ -1,6 +1,4 @@
 //! Handler for `POST /networks/prune`.
-//!
-//! A *bridge* is the engine's network that implements a cluster network on this node.
 
 use super::delete::remove_cluster_network;
 use super::{bridges, has_labels, list_cluster_networks};

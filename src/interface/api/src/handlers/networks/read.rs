@@ -1,7 +1,6 @@
 //! Handlers that list and inspect networks.
 //!
-//! A *bridge* is the engine's network that implements a cluster network on this node. Clients see
-//! the cluster network, and never its bridge.
+//! Clients see the cluster network, and never its [bridge](super).
 
 use super::{bridges, find, forward_unless_bridge, has_labels, list_cluster_networks};
 use crate::filters::Filters;

@@ -1,12 +1,11 @@
 //! Standalone containers on cluster networks (`docker run --network`).
 //!
-//! The engine runs these containers. Before it receives a request that attaches one, the agent gets
-//! the node's *block*, its share of the network's addresses, from the leader. It also creates the
-//! *bridge*, which is the engine's network that implements the cluster network on this node.
+//! A *standalone* container belongs to no service, and the engine runs it. Before the engine
+//! receives a request that attaches one, the agent gets the node's *block*, its share of the
+//! network's addresses, from the leader. It also creates the [bridge](super).
 //!
-//! The node's *router* connects the bridges to the other nodes. A container that is created on a
-//! cluster network gets the router as its first DNS server. The engine driver redirects the queries
-//! of a container that is connected later.
+//! A container that is created on a cluster network gets the node's router as its first DNS server.
+//! The engine driver redirects the queries of a container that is connected later.
 
 mod bodies;
 mod cluster_dns;

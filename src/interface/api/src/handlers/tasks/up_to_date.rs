@@ -3,8 +3,8 @@
 //! The docker CLI waits for a rollout by counting the tasks that pass this filter. The filter
 //! therefore hides the tasks that would make the wait hang or end too early.
 //!
-//! A *live* task is one that should run, now or soon. A *canary release* gives the new spec to some
-//! replicas first, which are its `slots`.
+//! A *live* task is one that should run, now or soon. The `slots` of a canary release are the
+//! replicas that get the new spec first.
 
 use peer_core::view::TaskView;
 use peer_model::ids::{NodeId, TaskId};

@@ -1,7 +1,7 @@
 //! Handlers for autolock, which encrypts the keys of full nodes on disk.
 //!
-//! With autolock, a restarted node is *locked* until it receives the unlock key. These handlers
-//! serve a node that is not locked, and `standby` serves a locked one.
+//! With autolock, a restarted node is locked until it receives the unlock key. These handlers serve
+//! a node that is not locked, and `standby` serves a locked one.
 
 use crate::Api;
 use crate::response::{self, ApiError, ApiResult};

@@ -1,7 +1,6 @@
 //! Handlers for `/peer/certs` and `/peer/rotate-keys`: the TCP API's clients and its CA.
 //!
-//! The *cluster key* encrypts (*seals*) the confidential values in the replicated records, such as
-//! the CA's private key.
+//! The cluster key seals the CA's private key.
 
 use super::grants;
 use crate::caller::Caller;

@@ -3,7 +3,7 @@
 //! An *issued* token is a stored record with an expiry. A *standing* token is the one that `docker
 //! swarm join-token` prints for a role, and does not expire. `standing` returns those.
 //!
-//! A *full node* is Swarm's manager. Unlike a worker, it stores all of the cluster's secrets.
+//! Unlike a worker, a full node stores all of the cluster's secrets.
 
 mod standing;
 

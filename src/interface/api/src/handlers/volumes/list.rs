@@ -1,9 +1,8 @@
 //! Handlers that list and inspect the volumes of all nodes.
 //!
-//! Each engine may have a *copy* of a volume. A *binding* is the cluster's record of the node that
-//! has a volume's data, which keeps the volume's tasks on that node. The list combines the bindings
-//! with the copies that the engines report. A volume is *held* while an operation, such as a move,
-//! keeps its tasks stopped.
+//! Each engine may have a *copy* of a volume. The list combines the bindings with the copies that
+//! the engines report. A volume is *held* while an operation, such as a move, keeps its tasks
+//! stopped.
 
 use super::node_parameter;
 use super::standby::{self, EngineName};

@@ -1,9 +1,8 @@
 //! Handlers for `/peer/volumes`. Docker's `/volumes` is forwarded to the local engine.
 //!
-//! A *binding* is the cluster's record of the node that has a volume's data, which keeps the
-//! volume's tasks on that node. A *transfer* moves, imports or exports a volume's data.
+//! A *transfer* moves, imports or exports a volume's data.
 //!
-//! This file has the handlers for transfers. `list` reads the volumes of all nodes, `release`
+//! This file has the handlers for transfers. `list` reads the volumes of all nodes, `unbind`
 //! removes a binding, and `deletion` deletes the data too. `standby` describes standby volumes.
 //! `anonymous` adopts the volumes of Swarm's tasks.
 

@@ -1,8 +1,8 @@
-//! Handlers that release a volume, which removes its binding.
+//! Handlers that unbind a volume.
 //!
-//! A *binding* is the cluster's record of the node that has a volume's data, which keeps the
-//! volume's tasks on that node. After a release, a task may start on any node, with an empty volume
-//! or with an older *copy* that the node's engine has.
+//! A binding keeps the volume's tasks on the node that has its data. Once the volume is unbound, a
+//! task may start on any node, with an empty volume or with an older copy that the node's engine
+//! has.
 
 use super::binding;
 use super::list::find_listed;

@@ -1,8 +1,8 @@
 //! The `Status` of a Docker task.
 //!
 //! A task's node reports its state as a [`NodeReport`]. This module converts that report to
-//! Docker's [`TaskStatus`], and builds one for a task that has no current report. A *row* is one
-//! attempt to run a task, which Docker's clients see as a task of its own.
+//! Docker's [`TaskStatus`], and builds one for a task that has no current report. Docker's clients
+//! see each [row](crate::handlers::tasks) as a task of its own.
 
 use super::{Attempt, TaskRow};
 use crate::render::port_config;

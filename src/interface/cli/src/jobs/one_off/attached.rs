@@ -2,7 +2,7 @@
 //!
 //! The client waits for the container, attaches to it, and only then starts it, so that no output
 //! is lost. It relays the standard streams, and attaches again if the connection breaks. Finally it
-//! waits for the result in the command's *run*, which is the cluster's record of this execution.
+//! waits for the result in the command's run.
 
 use super::signals::SignalSender;
 use super::task::{Connection, Preparation, PreparedTask, wait_until_prepared};

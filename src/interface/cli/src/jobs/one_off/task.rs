@@ -1,7 +1,7 @@
 //! The task of a one-off command, and the requests to its container.
 //!
-//! A *run* is the cluster's record of one execution of `peer run`. Its task is *prepared* once the
-//! container exists and waits for its start. The client attaches then, so that no output is lost.
+//! The task is *prepared* once the container exists and waits for its start. The client attaches
+//! then, so that no output is lost.
 
 use crate::client::{ApiError, ApiResult, Client, POLL_INTERVAL};
 use crate::console::Console;

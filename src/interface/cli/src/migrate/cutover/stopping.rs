@@ -1,11 +1,5 @@
-//! Decides when a service has stopped in one cluster, so that it may start in the other. A move to
-//! peer and a revert to Swarm both use these rules.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
-//!   nodes*.
-//! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
-//!   there.
+//! Decides when a service has stopped in one cluster, so that it may start in the other. A
+//! [move](crate::migrate) to peer and a revert to Swarm both use these rules.
 //!
 //! A service may start once all of these hold:
 //!

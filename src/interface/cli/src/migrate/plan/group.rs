@@ -1,10 +1,4 @@
-//! Groups of stacks, and how far each has moved.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - A service is *unmoved* until Swarm is requested to stop it, and *unfinished* until its move is
-//!   complete.
+//! [Groups](crate::migrate) of stacks, and how far each has moved.
 
 use crate::migrate::journal::Phase;
 use crate::migrate::service::ServicePlan;

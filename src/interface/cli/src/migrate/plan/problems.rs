@@ -1,10 +1,5 @@
-//! The checks that must pass before a migration starts. Each failed check returns a *problem*: a
-//! line for the operator, with the fix.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - A *machine* is a host that is a node of both clusters.
-//! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
-//!   there.
+//! The checks that must pass before a migration starts. Each failed check returns a
+//! [problem](crate::migrate): a line for the operator, with the fix.
 
 use super::group::{Group, Progress};
 use super::{Plan, find_by_name, uses_secret};

@@ -1,7 +1,4 @@
-//! The plan as text, with the *differences*: what is not the same after the migration.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - A *machine* is a host that is a node of both clusters.
+//! The plan as text, with the [differences](crate::migrate).
 
 use super::group::{Group, Progress};
 use super::{Plan, find_by_name};

@@ -1,5 +1,4 @@
-//! Pulls images in advance, for the *late* services: those that start on peer only after Swarm has
-//! stopped them.
+//! Pulls images in advance, for the [late](crate::migrate) services.
 //!
 //! A temporary global service makes the nodes pull each image. Its command does not exist, so its
 //! tasks end as soon as they have the image.

@@ -1,9 +1,4 @@
-//! The checks that a revert, which moves services from peer back to Swarm, can finish.
-//!
-//! - A *group* is a set of stacks that move together, because they share a network or storage.
-//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
-//!   nodes*.
-//! - A service's *copy* is the service that the migration has created for it on peer.
+//! The checks that a [revert](crate::migrate) can finish.
 
 use super::state::read_swarm_state;
 use crate::error::CliError;

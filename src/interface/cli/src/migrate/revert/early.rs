@@ -1,9 +1,5 @@
-//! The steps of a revert for the *early* services, which may run in both clusters at once. They
-//! start in Swarm first, and leave peer last. All other services are *late*.
-//!
-//! - A service's *copy* is the service that the migration has created for it on peer.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
+//! The steps of a revert for the [early](crate::migrate) services. They start in Swarm first, and
+//! leave peer last.
 
 use super::state::{JournaledService, SwarmState};
 use super::{LISTEN_MARGIN, wait_until_running};

@@ -1,11 +1,4 @@
-//! The steps of a revert for the *late* services, which must stop on peer before they start in
-//! Swarm.
-//!
-//! - A service's *copy* is the service that the migration has created for it on peer.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
-//!   nodes*.
+//! The steps of a revert for the [late](crate::migrate) services.
 
 use super::placement::{place_replicas, resume_paused_nodes};
 use super::state::{JournaledService, SwarmState};

@@ -1,4 +1,4 @@
-//! Starts each replica of a service in Swarm on its *data node*, the node that has its data.
+//! Starts each replica of a service in Swarm on its [data node](crate::migrate).
 //!
 //! This is a step of moving a service from peer back to Swarm. Unlike peer, Swarm does not record
 //! which node has a volume. The service is therefore scaled up one replica at a time, under

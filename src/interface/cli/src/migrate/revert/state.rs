@@ -1,10 +1,4 @@
 //! Reads the current state of the services that return from peer to Swarm.
-//!
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
-//!   before it starts in the other.
-//! - A service's *copy* is the service that the migration has created for it on peer.
 
 use crate::error::CliError;
 use crate::migrate::Migration;

@@ -5,7 +5,7 @@
 //! for the engine's random one from then on. A revert mounts the volume by the engine's name.
 //!
 //! peer keeps anonymous volumes only for a single replica. Any other service that has them is a
-//! *problem*, which prevents the migration, until it declares that they do not matter.
+//! [problem](crate::migrate) until it declares that they do not matter.
 
 use super::{ServicePlan, mounts};
 use crate::migrate::cluster_client::{Inventory, may_have_container};

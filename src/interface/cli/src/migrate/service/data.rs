@@ -1,14 +1,5 @@
-//! Finds the nodes that have a Swarm service's local data, and keeps its tasks on them after the
-//! move to peer.
-//!
-//! - *Local data* is in volumes or host paths that exist only on a service's nodes, its *data
-//!   nodes*.
-//! - A *binding* is peer's record of the node that has a volume, which keeps the volume's task
-//!   there.
-//! - A *machine* is a host that is a node of both clusters.
-//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
-//!   has the *phase* of the move, and the earlier replica count and placement.
-//! - A *problem* prevents the migration, and a *difference* is only reported.
+//! Finds the nodes that have a Swarm service's [local data](crate::migrate), and keeps its tasks on
+//! them after the move to peer.
 //!
 //! A local volume that only one replica uses gets a binding. If a service has local data but no
 //! such volume, the plan adds a placement constraint instead.

@@ -1,8 +1,5 @@
 //! Rewrites a Swarm service's spec for peer: its networks, constraints and ports. It also checks
 //! the mounts, and that peer accepts the result.
-//!
-//! - A *problem* prevents the migration, and a *difference* is only reported.
-//! - A *machine* is a host that is a node of both clusters.
 
 use super::{ServicePlan, has_same_number, is_host_port, mounts};
 use crate::migrate::exclusive_ports::needs_free_ports;

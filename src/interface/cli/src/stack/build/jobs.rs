@@ -1,6 +1,6 @@
 //! The builds of a deploy, each after those whose images it uses.
 //!
-//! A *base* is an image that a build reads, as in `FROM`. The deploy may build a base itself.
+//! The deploy may build a [base](super) itself.
 
 use crate::error::CliError;
 use crate::stack::folder::Project;

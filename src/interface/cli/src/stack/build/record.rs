@@ -1,7 +1,6 @@
 //! The description of a built image in a release's manifest.
 //!
-//! A promotion compares its settings, and a rollback its *bases*, which are the images that the build
-//! has read.
+//! A promotion compares its settings, and a rollback its [bases](super).
 
 use super::jobs::BuildJob;
 use crate::client::Client;

@@ -1,7 +1,6 @@
 //! One run of `docker build`.
 //!
-//! A *base* is an image that a build reads, as in `FROM`. A job's `own_bases` are built by this
-//! deploy, and its `other_bases` are not.
+//! A job's `own_bases` are built by this deploy, and its `other_bases` are not.
 
 use super::BuildArgs;
 use super::builder::{Builder, add_each, can_export_cache};

@@ -1,6 +1,6 @@
 //! The three-way merge of one service's spec.
 //!
-//! A deploy loads a spec from the Compose files and then edits it: it *pins* the image to a digest,
+//! A deploy loads a spec from the Compose files and then edits it: it pins the image to a digest,
 //! and replaces the mounts of local paths. When the stack's variables change, this merge keeps
 //! those edits, because they cannot be repeated without the project's folder.
 

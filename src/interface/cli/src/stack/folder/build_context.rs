@@ -1,7 +1,7 @@
 //! The files that a build receives.
 //!
-//! A *private* file has secrets or local data, and no image may get it. `leaks` decides which files
-//! are private. A context *includes* a file unless its `.dockerignore` excludes it.
+//! No image may get a [private](super::leaks) file. A context *includes* a file unless its
+//! `.dockerignore` excludes it.
 
 use super::dockerfile::Dockerfile;
 use super::dockerignore::{DockerIgnore, literal_pattern};

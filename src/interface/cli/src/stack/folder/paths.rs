@@ -14,7 +14,6 @@
 //!
 //! This file finds and classifies the paths. `replace` then rewrites their mounts, and `checks` and
 //! `doubts` refuse what would lose data.
-//! The *plan* is the list of changes that the deploy prints.
 
 mod checks;
 mod doubts;

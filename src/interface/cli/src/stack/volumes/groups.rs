@@ -4,7 +4,7 @@
 //! services that a deploy creates later, so it could bind two volumes of one of them to different
 //! nodes. A common label prevents that.
 //!
-//! To *bind* a volume is to tie it to one node. A *claim* is one service's use of a volume.
+//! A *claim* is one service's use of a volume.
 
 use crate::stack::folder::mounts_of;
 use peer_compose::Stack;

@@ -1,7 +1,5 @@
 //! The errors of a release that has not succeeded.
 //!
-//! A *release* is one deploy or rollback of a stack. A *verdict* is the leader's finding that a
-//! service's change has failed. A *hook* is a job that must succeed before a service's tasks start.
 //! An *undo* is a release that rolls back the last change.
 
 use super::logs::print_failure_log;

@@ -1,7 +1,6 @@
 //! The names and addresses of a standalone container, and its record for the cluster.
 //!
-//! A *standalone* container belongs to no task. The *router* connects this node's containers to
-//! other nodes, and is the cluster's DNS server.
+//! The router is the cluster's DNS server.
 
 use super::{NetworksByName, routed_id};
 use crate::docker::observe;

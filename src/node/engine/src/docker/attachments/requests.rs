@@ -1,6 +1,6 @@
 //! Guards that report a network as in use before any container runs on it.
 //!
-//! A *request* makes the leader allocate this node's addresses on the network. A *claim* keeps the
+//! A request makes the leader allocate this node's addresses on the network. A claim keeps the
 //! leader from removing the network while a container starts.
 
 use crate::docker::DockerEngine;

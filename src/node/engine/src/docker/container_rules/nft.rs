@@ -1,7 +1,7 @@
 //! The nftables scripts for a container's rules, and their installation in its network namespace.
 //!
 //! Table `peer-dns` *redirects* the container's DNS queries from the engine's resolver to the
-//! node's *router*, which is the cluster's DNS server. Table `peer-sources` drops the frames whose
+//! node's router, which is the cluster's DNS server. Table `peer-sources` drops the frames whose
 //! source address is not the container's.
 
 use super::{Redirect, Rules};

@@ -1,8 +1,7 @@
-//! Mount points inside a volume of content.
+//! Mount points inside a volume of [content](super).
 //!
-//! *Content* is a project's files, which `peer deploy` has pushed as an image and the agent copies
-//! into a volume. A container can mount other things below such a volume. The volume is read-only,
-//! so the agent creates their targets in it beforehand.
+//! A container can mount other things below such a volume. The volume is read-only, so the agent
+//! creates their targets in it beforehand.
 
 use super::helper_name;
 use crate::docker::images::tag_of_copy;

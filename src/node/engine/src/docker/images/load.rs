@@ -3,8 +3,8 @@
 //! The `ArchiveFilter` checks the archive's files while it passes them to the engine. It then ends
 //! the archive with a manifest of its own, without which the engine stores nothing.
 //!
-//! The image is stored under its *local tag*, a tag that is derived from its digest. A *base* is a
-//! local image with the same first layers, which the archive may therefore omit.
+//! The image is stored under its [local tag](super). A *base* is a local image with the same first
+//! layers, which the archive may therefore omit.
 
 use super::{local_tag, uses_containerd_store};
 use crate::docker::{CALL_TIMEOUT, DockerEngine, to_op_error};

@@ -1,8 +1,7 @@
 //! The ways in which an existing network can differ from the bridge that a container needs.
 //!
-//! A *bridge* is this node's part of a cluster network, and the *router* connects it to other
-//! nodes. A *block* is the range from which the engine takes the addresses of *standalone*
-//! containers, which belong to no task.
+//! The engine takes the addresses of standalone containers from a
+//! [block](crate::docker::bridge_spec).
 
 use super::EngineNetwork;
 use crate::docker::bridge_spec::{LABEL_BLOCK, LABEL_SETTINGS};

@@ -1,7 +1,6 @@
 //! Creation of the bridges that a container needs, after the removal of what is in their way.
 //!
-//! A bridge is this node's part of a cluster network. The node's *router*, a network namespace,
-//! connects it to other nodes. A node without a router has only local bridges.
+//! A node without a router has only local bridges.
 
 use super::conflict::{Conflict, Removal};
 use super::state::ChangeGuard;

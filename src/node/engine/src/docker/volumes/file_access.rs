@@ -1,8 +1,6 @@
 //! Checks of whether the agent can use the files of volumes directly.
 //!
 //! An *obstacle* is the reason why it cannot, as a text for the operator.
-//!
-//! A *pre-copy* sends a volume's large files to another node while its tasks still run.
 
 use super::standby::location_of;
 use super::{MOUNT_DIR, reader_name};

@@ -1,7 +1,7 @@
-//! The archives of a backup, which have the files of volumes.
+//! The archives of a backup.
 //!
 //! Either the tasks are stopped for the copy, or they keep running between a *pre-command* and a
-//! *post-command*, which the operator has set. Volumes with a standby are read from a snapshot, which
+//! post-command, which the operator has set. Volumes with a standby are read from a snapshot, which
 //! is consistent without a stop.
 
 use super::{OperationError, OperationRun, Source};

@@ -1,8 +1,8 @@
 //! A restore in which some snapshots are dumps.
 //!
-//! A *dump* is the output of a command such as `pg_dump`. To [load](crate::backups::load) it is to
-//! turn it into files, in a temporary *instance* of its service. All dumps are loaded before the
-//! transfer begins, so a failed load leaves the volumes, their tasks and their alerts as they were.
+//! Each dump is [loaded](crate::backups::load) in a temporary instance of its service. All dumps
+//! are loaded before the transfer begins, so a failed load leaves the volumes, their tasks and
+//! their alerts as they were.
 
 use crate::backups::BackupContext;
 use crate::backups::load::{Instance, LoadError, LoadPlan};

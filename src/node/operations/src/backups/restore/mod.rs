@@ -3,7 +3,6 @@
 //!
 //! - A volume is *lost* if its node is unavailable, or no longer has the data.
 //! - The *companions* of a volume are the other volumes that its tasks need.
-//! - A *dump* is a snapshot of a command's output, such as `pg_dump`'s, instead of the files.
 
 mod dumps;
 mod picker;

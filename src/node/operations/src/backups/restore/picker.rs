@@ -3,9 +3,7 @@
 //! A volume's *series* changes when its data is replaced, so snapshots of different series may
 //! have unrelated content.
 //!
-//! A *dump* is a snapshot of a command's output, such as `pg_dump`'s. A *live copy* has the files
-//! of a volume, read while its task ran. A volume is *lost* if its node is unavailable or lacks the
-//! data, and its *companions* are the other volumes of its tasks.
+//! A *live copy* has the files of a volume, read while its task ran.
 
 use super::{companions, is_dump, is_lost};
 use crate::{OperationError, Snapshot};

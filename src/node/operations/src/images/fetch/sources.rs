@@ -1,7 +1,7 @@
 //! The choice of the nodes from which an image may be read, and of the description to verify.
 //!
-//! A *full node* is Swarm's manager, and is trusted. A worker is not, so its archive must match an
-//! image id from a full node, or from the cluster's *record* of a pushed image.
+//! A full node is trusted. A worker is not, so its archive must match an image id from a full node,
+//! or from the cluster's record of a pushed image.
 
 use crate::images::protocol::Peer;
 use peer_engine::images::ImageDetails;

@@ -3,9 +3,9 @@
 //! Docker creates a missing volume together with a container. Without this check, a task whose data
 //! is lost would start on an empty volume.
 //!
-//! A volume is *bound* once a record, its *binding*, names the node with its data. Before a
-//! container starts, this engine records which volumes have that data. Before one is removed, it
-//! *adopts* anonymous volumes: it maps the name in each binding to Docker's random name.
+//! Before a container starts, this engine records which volumes have the data of their bindings.
+//! Before one is removed, it *adopts* anonymous volumes: it maps the name in each binding to
+//! Docker's random name.
 
 use crate::volumes::VolumeService;
 use crate::volumes::locks::NameGuard;

@@ -1,7 +1,7 @@
 //! The *group* of a volume: the volumes that must be on the same node, and so move together.
 //!
-//! A volume is *bound* if a record names the node with its data. A slot *claims* the volumes that
-//! its task mounts, under the names that result from expanding their templates.
+//! A slot [claims](crate::volumes::existing) the volumes that its task mounts, under the names that
+//! result from expanding their templates.
 
 use crate::Snapshot;
 use peer_core::view::{ServiceView, VolumeView};

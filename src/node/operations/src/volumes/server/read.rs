@@ -1,9 +1,8 @@
 //! The source's side of a transfer, which sends the archive of a volume.
 //!
-//! The *coordinator*, the node that runs the transfer, stops the volume's tasks by writing a *hold*
-//! into the volume's record. The files are then read only after those tasks have stopped and that
-//! stop is on disk. A *pre-copy* is an earlier pass over the files, under a hold that lets the
-//! tasks run.
+//! The [coordinator](crate::volumes) stops the volume's tasks by writing a hold into the volume's
+//! binding. The files are then read only after those tasks have stopped and that stop is on disk. A
+//! pre-copy runs earlier, under a hold that lets the tasks run.
 
 use super::{EXIT_TIMEOUT, POLL_INTERVAL, QUEUE_CAPACITY, Session, THIS_NODE, check_readable};
 use crate::volumes::VolumeError;

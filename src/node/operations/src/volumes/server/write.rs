@@ -1,6 +1,6 @@
 //! The destination's side of a transfer, which creates a volume from an archive.
 //!
-//! A failed write removes its copy. The parent module defines *hold*, *copy* and *staged*.
+//! A failed write removes its [copy](crate::volumes).
 
 use super::{
     EXIT_TIMEOUT, QUEUE_CAPACITY, Session, THIS_NODE, check_readable, check_replaceable, discard,

@@ -1,5 +1,4 @@
-//! The results of the standbys' rounds, from which this node's reports are made. A *round* is the
-//! transfer of one snapshot.
+//! The results of the standbys' [rounds](super::follower), from which this node's reports are made.
 
 use crate::volumes::VolumeService;
 use parking_lot::Mutex;

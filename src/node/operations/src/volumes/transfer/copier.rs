@@ -1,11 +1,10 @@
 //! The step of a transfer that writes its volumes on the destination.
 //!
-//! With a *pre-copy*, a first pass copies most files while the tasks still run, and a second pass
-//! copies the changes after they have stopped. Otherwise the tasks stop for the only pass.
+//! With a [pre-copy](crate::volumes), a first pass copies most files while the tasks still run, and
+//! a second pass copies the changes after they have stopped. Otherwise the tasks stop for the only
+//! pass.
 //!
-//! A *hold* in a volume's record stops its tasks. The *coordinator* is the node that runs the
-//! transfer. The destination may only *stage* a copy: it writes it under a temporary name, and the
-//! caller replaces the volume later.
+//! The destination may only stage a copy, and the caller replaces the volume later.
 
 use super::queries::{check_copy, find_source};
 use super::{PlannedCopy, Source, Transfer, TransferReport, upload_stalled};

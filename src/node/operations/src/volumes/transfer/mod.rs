@@ -1,4 +1,4 @@
-//! The coordinator of moves, imports and exports of volumes.
+//! The [coordinator](super) of moves, imports and exports of volumes.
 //!
 //! Each transfer is checked first, without stopping anything. It then runs in its own task, so that
 //! it resumes the volume's tasks even if the client disconnects.
@@ -10,11 +10,7 @@
 //!
 //! # Terms
 //!
-//! - A volume's *binding* is the record that names the node with its data. A *hold* on the binding
-//!   keeps the volume's tasks stopped. A *rebind* changes the binding and copies nothing.
-//! - A volume's *group* has the volumes that must be on the same node, and so move with it.
-//! - A *pre-copy* is a first pass over the files, while the tasks still run.
-//! - A *staged* copy is written under a temporary name, and replaces the volume when complete.
+//! - A *rebind* changes a volume's binding and copies nothing.
 //! - To *commit* a copy is to make it an ordinary volume, which only `replace` can overwrite.
 
 mod copier;

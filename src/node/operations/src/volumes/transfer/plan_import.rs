@@ -1,8 +1,6 @@
 //! The checks of an import: of its destination, and of the start of its archive.
 //!
-//! An *import* writes a client's archive into a volume. A volume is *bound* if a record names the
-//! node with its data. A *staged* copy has a temporary name until it is complete and replaces the
-//! volume.
+//! An *import* writes a client's archive into a volume.
 
 use super::queries::find;
 use super::{Method, PlannedCopy, PreCopyPlan, Source, Transfer, upload_stalled};

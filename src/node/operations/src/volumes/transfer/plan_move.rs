@@ -1,11 +1,5 @@
-//! The checks of a move, of a rebind, and of the moves that empty a node. They change nothing.
-//!
-//! A volume is *bound* if a record, its *binding*, names the node with its data. A *rebind* changes
-//! that record and copies nothing. A volume's *group* has the volumes that must be on the same
-//! node, and so move with it.
-//!
-//! A *pre-copy* is a first pass over the files, while the tasks still run. A *staged* copy has a
-//! temporary name until it is complete and replaces the volume.
+//! The checks of a move, of a [rebind](super), and of the moves that empty a node. They change
+//! nothing.
 
 use super::lineage::PlannedLineage;
 use super::queries::{check_copy, check_not_lost, find, find_source, losses, pre_copy_obstacle};

@@ -1,6 +1,6 @@
 //! DNS settings of a standalone container that is created on a cluster network.
 //!
-//! The node's *router*, which connects containers to the other nodes, is also their DNS server.
+//! The node's router is the container's DNS server.
 
 use super::bodies::HostConfig;
 use crate::render::raw_object::RawObject;

@@ -1,9 +1,7 @@
 //! Makes cluster networks available on this node before a standalone container attaches to them.
 //!
-//! The leader allocates the node's *block*, which is its share of a network's addresses. The node
-//! then creates the *bridge*, which is the engine's network that implements the cluster network.
-//! The node's *router* connects the bridges to the other nodes, and the *network table* is the
-//! router's list of addresses.
+//! The leader allocates the node's [block](super). The node then creates the bridge. The *network
+//! table* is the router's list of addresses.
 
 use super::networks;
 use crate::Api;

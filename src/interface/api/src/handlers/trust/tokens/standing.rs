@@ -1,8 +1,7 @@
 //! The standing join tokens that `GET /swarm` returns.
 //!
-//! A *standing* token is the one that `docker swarm join-token` prints for a role. It does not
-//! expire, and is derived from the *cluster key*, the secret that the full nodes share. A role has
-//! one only after `docker swarm init` or `docker swarm join-token --rotate`.
+//! A [standing](super) token is derived from the cluster key. A role has one only after
+//! `docker swarm init` or `docker swarm join-token --rotate`.
 
 use crate::Api;
 use peer_api_types::JoinTokens;

@@ -1,7 +1,7 @@
 //! The checks that refuse a deploy in which a replaced mount would hide or lose data.
 //!
-//! A deploy replaces the bind mounts of a project's folders. A *data* folder becomes a named volume,
-//! whose `PATH_LABEL` names that folder. A path's `uses` are its mounts.
+//! A deploy replaces the bind mounts of a project's folders. A [data](super) folder becomes a named
+//! volume, whose `PATH_LABEL` names that folder. A path's `uses` are its mounts.
 
 use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape};
 use crate::error::CliError;

@@ -1,7 +1,6 @@
 //! Replaces the mounts of one classified path. There is one method for each [`Kind`].
 //!
-//! *Content* is sent with the deploy and mounted read-only. *Data* becomes a named volume. A *host
-//! path* stays a bind mount on the node. `add_line` adds to the plan that the deploy prints.
+//! `add_line` adds to the plan that the deploy prints.
 
 use super::{PATH_LABEL, ProjectPath, Replacer, escape};
 use crate::error::CliError;
