@@ -1,8 +1,7 @@
 //! The barriers and commands that this node has started (Ongaro's Raft dissertation, 6.2 to 6.4).
 //!
-//! A *barrier* waits until this node has applied all committed entries (Raft's ReadIndex). The
-//! caller identifies each request by a *token*. A barrier's *nonce* consists of an id of this run
-//! of the agent and a sequence number, so that a late response cannot serve a newer barrier.
+//! The caller identifies each request by a *token*. A barrier's *nonce* consists of an id of this
+//! run of the agent and a sequence number, so that a late response cannot serve a newer barrier.
 //!
 //! Invariant: a request finishes only because of the entries that this node has applied. The
 //! outcome of a command always comes from the local table of replies.

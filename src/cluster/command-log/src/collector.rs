@@ -1,9 +1,8 @@
-//! Collecting the logs of the reachable nodes before a *forced recovery*, in which an operator
-//! continues a cluster that has lost its majority.
+//! Collecting the logs of the reachable nodes before a forced recovery.
 //!
 //! An entry can be committed although no surviving node has applied it. This node therefore adopts
 //! the most up-to-date log, which is the one that an election among these nodes would have chosen.
-//! It requests each node's *suffix*: the entries after those that the node has applied.
+//! It requests each node's suffix.
 
 use crate::outbox::Outbox;
 use crate::storage::Storage;

@@ -2,12 +2,6 @@
 //!
 //! Most messages go to the one module that owns the affected state. The handlers here combine
 //! several modules.
-//!
-//! A node *applies* an entry once it learns of its commit. The *tail* is the latest applied
-//! entries, which it keeps in memory for other nodes. The *suffix* is the entries after them. The
-//! *fence* is the lowest term whose leader this node still supports.
-//!
-//! A *forced recovery* is an operator's restart of a cluster that has lost its majority.
 
 use crate::copies::Copies;
 use crate::{Command, Log, batch, follower};

@@ -1,7 +1,5 @@
 //! The voter's role: it stores the leader's entries (Ongaro's Raft dissertation, 3.5).
 //!
-//! A voter's *fence* is the lowest term whose leader it still supports.
-//!
 //! Invariant: a voter acknowledges an entry only after its disk has the leader's log up to that
 //! entry, and never for a leader whose term is below its fence.
 

@@ -1,9 +1,7 @@
 //! The leader's role: it appends, replicates and commits entries (Ongaro's Raft dissertation, 3.5
 //! and 3.6).
 //!
-//! The leader *decides* a command by appending an entry with its changes and its reply. The
-//! command's *origin* is the node that submitted it. A *barrier* is a read that waits for all
-//! committed entries (Raft's ReadIndex).
+//! The leader *decides* a command by appending an entry with its changes and its reply.
 //!
 //! Invariants: at most one entry of the leader's term is uncommitted, and it is the last one. The
 //! leader counts the copies of only that entry. Entries of earlier terms are committed with it.

@@ -12,19 +12,19 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
 //! - An entry is **committed** once a majority has stored it, or a later entry, in that entry's
 //!   term. A node **applies** an entry as soon as it learns of the commit.
 //! - The **suffix** is the entries after the applied position. The **tail** is the latest applied
 //!   entries.
 //! - The **fence** is the lowest term whose leader a voter still supports.
-//! - A **worker** is an untrusted node that only runs tasks. Any other node is a **full node**.
 //! - The **origin** of a command is the node that submitted it.
-//! - A **barrier** waits until this node has applied all committed entries (Raft's ReadIndex).
+//! - A **forced recovery** is an operator's restart of a cluster that has lost its majority.
 //!
 //! # Invariants
 //!
-//! These hold while no disk loses a durable write, and within one *epoch*: the time between two
-//! forced recoveries from a lost majority.
+//! These hold while no disk loses a durable write, and within one epoch.
 //!
 //! - No two nodes apply different entries at one index.
 //! - A committed entry is in the log of every later leader.

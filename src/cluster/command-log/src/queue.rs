@@ -1,7 +1,6 @@
 //! The leader's bounded queue of undecided commands.
 //!
-//! A command that does not fit is dropped. The node that submitted it, its *origin*, sends it
-//! again.
+//! A command that does not fit is dropped. Its origin sends it again.
 
 use crate::Command;
 use crate::timer::Timer;

@@ -1,7 +1,7 @@
 //! This node's copy of the log. Every change also outputs the writes that persist it.
 //!
-//! The *tail* is the latest applied entries. The *suffix* is the entries after them, which are not
-//! known to be committed. The *replies* are the results of recently decided commands.
+//! The copy has the tail, the suffix and the *replies*, which are the results of recently decided
+//! commands. The entries of the suffix are not known to be committed.
 //!
 //! Invariants: the suffix continues exactly at the applied position. The applied position only
 //! increases. An uncommitted entry is removed only when it is applied, when a snapshot covers it,

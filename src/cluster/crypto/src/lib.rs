@@ -1,5 +1,7 @@
 //! Cryptography for the core and the agent. The caller supplies all randomness, so the simulator
 //! runs the same code deterministically.
+//!
+//! The glossary in `ARCHITECTURE.md` defines the common terms.
 
 mod grant;
 pub mod identity_proof;

@@ -1,7 +1,7 @@
 //! The description of a task that the executor must run.
 //!
-//! An *assignment* combines the leader's task record with the spec, files and networks that it
-//! refers to.
+//! An assignment combines the leader's task record with the spec, files and networks that it refers
+//! to.
 
 use super::ReadinessPorts;
 use peer_model::ids::{PublicId, ServiceId};

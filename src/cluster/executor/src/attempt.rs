@@ -1,9 +1,6 @@
 //! The state of a task's current attempt, apart from its [`Step`](crate::state_machine::Step).
 //!
-//! An *attempt* is one run of a task, with its own container. A restart begins a new attempt, and
-//! replaces this whole state. A *generation* is one run of the agent, which *adopts* the containers
-//! of earlier ones. A task with `--stop-after-disconnect` runs only with a time-limited *permit*
-//! from the leader, and is stopped (*fenced*) when that expires.
+//! A restart begins a new attempt, and replaces this whole state.
 
 use super::container::TrackedContainer;
 use super::probe_schedule::ProbeSchedule;

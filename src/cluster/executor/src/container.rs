@@ -1,14 +1,11 @@
-//! The container of a task's current *attempt*. Each restart is a new attempt, with a new
-//! container.
+//! The container of a task's current attempt.
 //!
 //! There are two sources of facts about it, and either can lag behind the other: the executor's own
-//! operations, and the engine's last *listing* of all containers. [`TrackedContainer`] records the
-//! operations and the container's end. The methods of [`TaskMachine`] here combine that with the
-//! listing.
+//! operations, and the engine's last listing. [`TrackedContainer`] records the operations and the
+//! container's end. The methods of [`TaskMachine`] here combine that with the listing.
 //!
 //! The creation, the start and the end are tracked separately, because none implies another. For
-//! example, a container from an earlier run of the agent (an earlier *generation*) is *adopted*: it
-//! runs although this generation has never created it.
+//! example, an adopted container runs although this generation has never created it.
 
 use super::container_config::container_name;
 use super::state_machine::{Step, TaskMachine};

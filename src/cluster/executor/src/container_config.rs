@@ -1,9 +1,6 @@
 //! Builds a task's container configuration: name, labels, environment and expanded templates.
 //!
 //! The result is deterministic, so repeating a create operation produces the same container.
-//!
-//! An *attempt* is one run of a task, with its own container. A *named resource* is a unit of a
-//! generic resource that has a name, such as one GPU.
 
 use super::file_templates::expand_file_templates;
 use super::{AnonymousVolumes, Assignment};

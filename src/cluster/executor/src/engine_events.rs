@@ -1,10 +1,8 @@
 //! The executor's handling of engine events, and its requests for container listings.
 //!
-//! A *listing* is the engine's report of this agent's containers: all of them, or those of the
-//! tasks that have changed. An *attempt* is one run of a task, with its own container.
+//! A listing has all containers of this agent, or those of the tasks that have changed.
 //!
-//! An *orphaned* task has containers on this node, but no assignment. `advance` passes an event to
-//! the state machine of one task, and runs that machine.
+//! `advance` passes an event to the state machine of one task, and runs that machine.
 
 use super::state_machine::TaskMachine;
 use super::{Executor, Output, PendingList, is_running};

@@ -1,10 +1,7 @@
 //! The sending of a task's engine operations, and the handling of their results.
 //!
-//! An *attempt* is one run of a task, with its own container. A *try* is one sending of an
-//! operation within an attempt.
-//!
-//! A lost response never decides the outcome. The task waits for the next *listing*, the engine's
-//! report of its containers, and repeats the operation if it had no effect.
+//! A lost response never decides the outcome. The task waits for the next listing, and repeats the
+//! operation if it had no effect.
 
 use super::TaskContext;
 use super::attempt::ImageState;

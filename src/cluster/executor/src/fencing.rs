@@ -1,9 +1,9 @@
 //! The executor's side of fencing for at-most-once tasks (`stop-after-disconnect`).
 //!
-//! Such a task must not run beside its replacement, so it starts only with a *permit* from the
+//! Such a task must not run beside its replacement, so it starts only with a permit from the
 //! leader. The permit's lifetime counts from the moment the node sent the request, on a local clock
 //! that keeps running during suspend. The node renews the permit while the task runs. If the permit
-//! expires, the task is *fenced*: it is stopped immediately, because another task may soon take its
+//! expires, the task is fenced: it is stopped immediately, because another task may soon take its
 //! place.
 //!
 //! After an agent restart, a running container continues under the rest of its stored permit. A

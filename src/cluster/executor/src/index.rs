@@ -2,9 +2,6 @@
 //!
 //! Each task's [`IndexKeys`] are derived from its state machine after every step, so the state
 //! machine itself maintains no index.
-//!
-//! A *listing* is the engine's report of this agent's containers. A *permit* is the leader's
-//! time-limited permission, which a task with `--stop-after-disconnect` needs to run.
 
 use super::TaskContainers;
 use super::state_machine::TaskMachine;

@@ -7,22 +7,22 @@
 //!
 //! # Terms
 //!
-//! - An **assignment** is a task together with its spec, files and networks. A **slot** is one
-//!   replica's position in a service. A task's **predecessor** is the task that it replaces there.
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
+//! - An **assignment** is a task together with its spec, files and networks. A task's
+//!   **predecessor** is the task that it replaces in its slot.
 //! - An **attempt** is one run of a task, with its own container. Each restart is a new attempt. A
 //!   **try** is one sending of an engine operation within an attempt.
 //! - A **listing** is the engine's report of all containers of this agent. It is **stale** if it
 //!   predates the latest operation. A **stale container** is one that is queued for removal.
-//! - A **generation** is one run of the agent. To **adopt** a container is to take it over from an
-//!   earlier generation. An **outage** is a period in which the engine or the agent was not
-//!   running.
+//! - To **adopt** a container is to take it over from an earlier generation. An **outage** is a
+//!   period in which the engine or the agent was not running.
 //! - An **orphan** is a task that has containers on this node, but no assignment.
 //! - To **publish** a status is to pass it to the caller, which replicates it.
 //! - A **probe** tests whether a container without a health check accepts connections on its ports.
-//! - To **deregister** a task is to remove it from the routes of every node. It then **drains**: it
-//!   finishes its open connections.
-//! - An **at-most-once** task runs only while it has a time-limited **permit** from the leader. To
-//!   **fence** it is to stop it because that permit has expired.
+//! - A deregistered task **drains**: it finishes its open connections.
+//! - An **at-most-once** task has `--stop-after-disconnect`, and runs only while it has a run
+//!   permit. To **fence** it is to stop it because that permit has expired.
 //! - A **sealed** value is still encrypted, because this node lacks its key.
 //!
 //! # Invariants

@@ -4,9 +4,9 @@
 //!
 //! Invariant: two tasks that may be running never share a name.
 //!
-//! A task that replaces another, its *predecessor*, may be created with that task's names if no
-//! others are free. This applies only to a stop-first update, where it starts after the predecessor
-//! has stopped. The names are stored in a container label, so that they survive an agent restart.
+//! A task may be created with its predecessor's names if no others are free. This applies only to a
+//! stop-first update, where it starts after the predecessor has stopped. The names are stored in a
+//! container label, so that they survive an agent restart.
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, TaskContainers, has_exited};

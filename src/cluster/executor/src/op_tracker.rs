@@ -1,9 +1,8 @@
 //! A task's engine operation in flight, and the waits before its next one.
 //!
-//! A *try* is one sending of an operation. Its result is *inconclusive* if the failure may be
-//! temporary, or the outcome is unknown. The next try then waits for a backoff and for a new
-//! *listing*, the engine's report of its containers. [`crate::engine_ops`] sends the operations and
-//! handles their results.
+//! The result of a try is *inconclusive* if the failure may be temporary, or the outcome is
+//! unknown. The next try then waits for a backoff and for a new listing. [`crate::engine_ops`]
+//! sends the operations and handles their results.
 
 use peer_model::backoff::Backoff;
 use peer_model::engine::{OpError, OpId};

@@ -1,4 +1,4 @@
-//! The timing of a container's *probes*, which test whether its ports accept connections.
+//! The timing of a container's probes.
 
 use peer_model::time::MonoTime;
 use std::collections::BTreeSet;

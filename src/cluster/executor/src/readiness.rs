@@ -1,9 +1,9 @@
 //! Readiness of a container: the ports that it must open before it receives traffic.
 //!
-//! The executor *probes* the container's published TCP ports and the targets of its HTTP routes: it
-//! tests whether they accept connections. It lists the open ones in the task's status. Every node
-//! routes a port as soon as it is listed. A closed port never fails the task. It is probed until it
-//! opens, and an open port is not probed again.
+//! The executor probes the container's published TCP ports and the targets of its HTTP routes. It
+//! lists the open ones in the task's status. Every node routes a port as soon as it is listed. A
+//! closed port never fails the task. It is probed until it opens, and an open port is not probed
+//! again.
 //!
 //! The phase `Running` lets an update stop the next old task, so the task stays in `Starting` until
 //! it can take that task's place: it has opened one port, and every port that the service's other

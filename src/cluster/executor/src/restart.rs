@@ -2,13 +2,12 @@
 //!
 //! Each node applies the policy locally, so restarts need no leader (see ARCHITECTURE.md).
 //!
-//! An *attempt* is one run of a task's container. A *short run* is an attempt that ends within ten
-//! seconds. The policy's delay applies to the first three consecutive short runs. After that the
-//! delay doubles up to one minute, but is never shorter than the policy's delay. A run of ten
-//! seconds resets the backoff.
+//! A *short run* is an attempt that ends within ten seconds. The policy's delay applies to the
+//! first three consecutive short runs. After that the delay doubles up to one minute, but is never
+//! shorter than the policy's delay. A run of ten seconds resets the backoff.
 //!
-//! An *outage* is a period in which the engine or the agent was not running. An attempt that ended
-//! during one restarts immediately, unless the backoff is already active.
+//! An attempt that ended during an outage restarts immediately, unless the backoff is already
+//! active.
 //!
 //! As in Swarm, `max_attempts` counts restarts, but restarts after an outage are exempt. Only a job
 //! that has used up its restarts stays down even after an outage. If the policy has no window, the

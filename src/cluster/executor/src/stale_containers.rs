@@ -1,7 +1,6 @@
 //! Removal of the containers that a task no longer needs.
 //!
-//! Each *attempt*, or run, of a task has its own container, so a restart leaves a *stale* one
-//! behind. A *listing* is the engine's report of the containers that exist.
+//! Each attempt has its own container, so a restart leaves a stale one behind.
 
 use super::op_tracker::OpKind;
 use super::state_machine::{Step, TaskMachine};

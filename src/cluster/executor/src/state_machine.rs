@@ -1,8 +1,6 @@
 //! The state machine of one task, from assignment through each attempt.
 //!
-//! An *attempt* is one run of a task, with its own container. A *listing* is the engine's report of
-//! the containers that exist. A task is always in one [`Step`]. An attempt that starts, serves and
-//! is stopped takes this path:
+//! A task is always in one [`Step`]. An attempt that starts, serves and is stopped takes this path:
 //!
 //! ```text
 //! AwaitListing -> Pull -> Create -> Prepared -> Start -> Starting -> Probe -> Serve
@@ -22,9 +20,6 @@
 //! The executor passes each event to a `handle_*` method, and then calls [`TaskMachine::advance`].
 //! That method takes steps until the task must wait for another event. Each step has a method
 //! `step_*` in [`crate::steps`].
-//!
-//! A task with `--stop-after-disconnect` runs only while it has a time-limited *permit* from the
-//! leader. It is stopped (*fenced*) when that expires.
 
 use super::attempt::{AttemptState, ImageState};
 use super::op_tracker::OpTracker;

@@ -1,11 +1,9 @@
 //! Updating and publishing a task's status.
 //!
-//! A task runs in *attempts*: each restart on the same node is a new attempt of the same task.
 //! Within an attempt, the phase only advances. Texts have a bounded length.
 //!
-//! To *publish* a status is to pass it to the core, which replicates it. The methods that change
-//! the status do not publish it, so several changes become one write. An unchanged status is not
-//! published again.
+//! The methods that change the status do not publish it, so several changes become one write. An
+//! unchanged status is not published again.
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Assignment, Output, TaskContext, is_running};

@@ -1,16 +1,12 @@
 //! The Paxos acceptor: a voter's handling of `Prepare`, `Propose` and `Release`.
 //!
-//! A candidate first requests a *promise* for its *ballot* (a round number and its id). A voter
-//! that promises accepts no lower ballot. The candidate then *proposes* itself as the leader.
-//! Accepting that proposal creates a *grant*, a time-limited vote for the lease. Until the grant
-//! expires or the leader *releases* it, the voter makes no promise to any other node.
+//! A candidate first requests a promise for its ballot, and then proposes itself as the leader.
+//! Accepting that proposal creates a grant. Until the grant expires or the leader releases it, the
+//! voter makes no promise to any other node.
 //!
 //! Promises are persisted, so they also bind the voter after a restart. Grants are not persisted. A
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
-//!
-//! The *voter set* lists the voters, and its id orders its versions. An *epoch* begins when an
-//! operator forces a new voter set, and supersedes all earlier epochs.
 
 use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
 use peer_model::command_log::LogPosition;

@@ -1,8 +1,7 @@
 //! The part of a node's lease state that is stored on its disk.
 //!
-//! As in Paxos, a candidate's *ballot* is a *round* number and its id, and a voter that *promises*
-//! a ballot accepts no lower one. *Recovery* follows every restart: the node queries the other
-//! voters, in case its disk was restored from a snapshot and has lost promises.
+//! [Recovery](crate::recovery) follows every restart, in case the disk was restored from a snapshot
+//! and has lost promises.
 
 use peer_model::command_log::LogPosition;
 use peer_model::record::Term;

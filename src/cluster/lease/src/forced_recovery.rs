@@ -1,7 +1,6 @@
 //! Forced recovery: an operator's replacement of a voter set that has lost its majority.
 //!
-//! The *voter set* lists the nodes that elect the leader. Each forced recovery starts a new
-//! *epoch*, whose sets supersede all earlier ones. *Rounds* number the attempts to be elected.
+//! Each forced recovery starts a new epoch, whose voter sets supersede all earlier ones.
 
 use super::proposer::CampaignSchedule;
 use super::{Lease, MAX_ROUND};

@@ -1,7 +1,7 @@
 //! The source of random and optional delays.
 //!
-//! An *optional* delay is a fixed one that safety does not need. The *model checker* is
-//! `netsim model`, which explores all orders of events and therefore needs no delays.
+//! An *optional* delay is a fixed one that safety does not need. The
+//! [model checker](crate::fingerprint) explores all orders of events and therefore needs no delays.
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};

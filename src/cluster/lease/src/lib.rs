@@ -1,13 +1,13 @@
 //! Leader election with a lease that a small set of voters grants.
 //!
-//! A candidate collects *promises* for its *ballot* (a round number and its id), and then proposes
-//! itself. Each voter that accepts gives it a time-limited *grant*, and the grants of a majority
-//! are the lease. This is PaxosLease with five changes:
+//! A candidate collects promises for its ballot, and then proposes itself. Each voter that accepts
+//! gives it a time-limited grant, and the grants of a majority are the lease. This is PaxosLease
+//! with five changes:
 //!
 //! - Promises are durable.
 //! - A voter makes no promise while it has an unexpired grant to another node.
 //! - A voter refuses a candidate whose command log is behind its own.
-//! - Renewals reuse one ballot, which is the leader's *term*.
+//! - Renewals reuse one ballot, which is the leader's term.
 //! - The leader changes the voter set, one voter at a time.
 //!
 //! `docs/internals/consensus.md` has the full rules.
@@ -41,26 +41,24 @@
 //!
 //! # Terms
 //!
-//! - The **voters** are the few nodes that elect the leader. The **voter set** lists them, and has
-//!   an id that orders its versions. A set is **committed** once a majority of its own voters has
-//!   accepted it.
-//! - A **ballot** is a **round** number and a node's id. The leader's ballot is its **term**.
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
+//! - A voter set has an id that orders its versions. A set is **committed** once a majority of its
+//!   own voters has accepted it.
+//! - A **ballot** is a **round** number and a node's id.
 //! - A **campaign** is a candidate's attempt to become the leader. It first collects **promises**:
 //!   a voter that promises a ballot accepts no lower one.
-//! - A **proposal** then requests the lease.
-//!   A voter that accepts one starts a **grant**, during which it promises nothing to other nodes.
-//!   The **lease** lasts slightly less than the grants of a majority. A **renewal** is a further
-//!   proposal with the same ballot.
+//! - A **proposal** then requests the lease. A voter that accepts one starts a **grant**, during
+//!   which it promises nothing to other nodes. The lease lasts slightly less than the grants of a
+//!   majority. A **renewal** is a further proposal with the same ballot.
 //! - To **step down** is to give up a campaign or the lease. To **release** the lease is also to
 //!   notify the voters, so that they drop their grants.
-//! - A **generation** is one run of the agent. The **boot wait** is the grant that a restarted
-//!   voter assumes. **Recovery** is its query of the other voters for promises that its disk may
-//!   have lost. A **forced recovery** is something else: an operator's replacement of the voter
-//!   set. It starts a new **epoch**, whose voter sets supersede all those of earlier epochs.
+//! - The **boot wait** is the grant that a restarted voter assumes. **Recovery** is its query of
+//!   the other voters for promises that its disk may have lost. A **forced recovery** is something
+//!   else: an operator's replacement of the voter set, which starts a new epoch.
 //! - A **spare** is a live node that could become a voter. It must first accept a **trial**
 //!   proposal.
 //! - To **retire** a node is to move it out of the voter set before it is removed or demoted.
-//! - A **worker** is a node whose role lets it only run tasks, so it never votes.
 
 mod acceptor;
 mod durable;

@@ -5,13 +5,13 @@
 //! section 3.6.1).
 //!
 //! A refused candidate lets the other voters go first: it stops sending, yields to any other
-//! candidate, and starts its later campaigns (attempts to be elected) late. Votes that are already
-//! on their way still count, because the voter that is ahead may be unable to campaign. The voter
-//! with the most up-to-date log is never delayed, so two voters cannot wait for each other.
+//! candidate, and starts its later campaigns late. Votes that are already on their way still count,
+//! because the voter that is ahead may be unable to campaign. The voter with the most up-to-date
+//! log is never delayed, so two voters cannot wait for each other.
 //!
-//! A restarted voter's disk may have lost entries. In its *recovery*, it therefore queries the
-//! other voters for their log positions. The result is its *log floor*: it also refuses a candidate
-//! whose log is behind that position, even itself.
+//! A restarted voter's disk may have lost entries. In its recovery, it therefore queries the other
+//! voters for their log positions. The result is its [log floor](crate::recovery): it also refuses
+//! a candidate whose log is behind that position, even itself.
 
 use super::Lease;
 use super::proposer::Role;

@@ -1,8 +1,8 @@
 //! The lease's view of the cluster's members.
 //!
-//! Any member may become one of the *voters*, which elect the leader. The exceptions are nodes that
-//! an operator has *removed*, or *demoted* to a *worker*, which only runs tasks. A voter leaves the
-//! voter set before either happens, so only an outdated set lists such a node.
+//! Any member may become a voter, except for nodes that an operator has removed, or demoted to a
+//! worker. A voter leaves the voter set before either happens, so only an outdated set lists such a
+//! node.
 
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;

@@ -1,10 +1,5 @@
 //! The Paxos proposer: a node's way from follower to candidate to leader, and back.
 //!
-//! In a *campaign*, a candidate picks a *ballot* (a round number and its id), and collects the
-//! voters' *promises* to accept no lower one. It then sends a *proposal*. Each voter that accepts
-//! gives it a time-limited *grant*, and the grants of a majority are the lease. The leader *renews*
-//! the lease with further proposals under the same ballot, which is its *term*.
-//!
 //! This file has the roles and the transitions back to a follower. `scheduling` decides when to
 //! campaign, `promises` is Paxos phase 1, `proposals` is phase 2, and `voter_changes` stores and
 //! reverts changes of the voter set.

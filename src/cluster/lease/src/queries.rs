@@ -1,11 +1,6 @@
 //! Queries about this node's view of the lease: who leads, in which term, and who votes.
 //!
-//! A *ballot* is a round number and a candidate's id, and the leader's ballot is its *term*. A
-//! voter first *promises* to accept no lower ballot, and then gives a *grant*, a time-limited vote
-//! for the lease. A set of voters is *committed* once a majority of that set has accepted it.
-//!
-//! The *epoch* increases when an operator forces a new voter set. The log's `LeaderTerm` is a term
-//! together with its epoch.
+//! The log's `LeaderTerm` is a term together with its epoch.
 
 use super::proposer::Role;
 use super::{Lease, recovery};

@@ -1,28 +1,27 @@
-//! The leader's automatic changes of the voter set, the few nodes that elect it.
+//! The leader's automatic changes of the voter set.
 //!
 //! `planner` chooses the next step, and this file carries it out.
 //!
 //! The leader grows the set with the cluster, replaces failed voters, and shrinks the set when no
 //! replacement is available. Nodes can therefore fail one after another without loss of the quorum,
-//! until two remain. Three voters become fewer only when one of them is retired. A *spare* is a
-//! live non-voter that could become a voter.
+//! until two remain. Three voters become fewer only when one of them is retired.
 //!
 //! A failed voter is removed only after its replacement has become a voter (three voters, then
 //! four, then three). Until then the failed voter may return and vote, which matters if another
 //! voter has failed undetected. It is removed first only if there is no replacement.
 //!
-//! A node is *retired* before it is removed from the cluster or demoted: it leaves the voter set,
+//! A node is retired before it is removed from the cluster or demoted: it leaves the voter set,
 //! after its replacement has joined if there is one. The leader never removes itself. It hands over
 //! instead, and its successor retires it.
 //!
-//! Each step adds or removes one voter. A step must be committed (accepted by a majority of the new
-//! set) before the next one starts. A step that is not committed soon, or before the lease ends, is
-//! reverted: the leader restores the previous voters under a higher id. This is safe, because any
-//! majority of the previous voters overlaps any majority of the attempted ones. A committed step
-//! that has raised the majority is reverted too, if the lease expires before the next step.
+//! Each step adds or removes one voter. A step must be committed before the next one starts. A step
+//! that is not committed soon, or before the lease ends, is reverted: the leader restores the
+//! previous voters under a higher id. This is safe, because any majority of the previous voters
+//! overlaps any majority of the attempted ones. A committed step that has raised the majority is
+//! reverted too, if the lease expires before the next step.
 //!
-//! The leader renews its lease with *proposals*, which also carry the voter set. Before it adds a
-//! spare, it sends that node a proposal as a *trial*, whose acceptance does not count as a vote.
+//! The leader renews its lease with proposals, which also carry the voter set. Before it adds a
+//! spare, it sends that node a proposal as a trial, whose acceptance does not count as a vote.
 
 mod planner;
 

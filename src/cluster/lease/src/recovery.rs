@@ -1,10 +1,8 @@
 //! Recovery of a voter's promises after a restart.
 //!
-//! A voter's *promise* is never to accept a lower *ballot* (a candidate's round number and id), and
-//! its *grant* is a time-limited vote for the lease. Promises are persisted, but the disk may have
-//! been restored from a snapshot, which a node cannot detect locally. A restarted node therefore
-//! queries the other voters for their highest promises. It does not vote until one of these
-//! conditions holds:
+//! Promises are persisted, but the disk may have been restored from a snapshot, which a node cannot
+//! detect locally. A restarted node therefore queries the other voters for their highest promises.
+//! It does not vote until one of these conditions holds:
 //!
 //! - Enough voters that are not recovering themselves have responded. They must overlap every
 //!   majority that this voter may have been part of, so that one of them has any promise that it

@@ -1,8 +1,7 @@
 //! The durations of the lease protocol, and the timeouts for changes of the voter set.
 //!
-//! The leader acquires and renews its lease by sending a *proposal* to the voters. Each voter that
-//! accepts gives a *grant*: for a fixed time, it supports no other candidate. The lease is slightly
-//! shorter, so that it ends before the grants do.
+//! A grant lasts for a fixed time. The lease is slightly shorter, so that it ends before the grants
+//! do.
 
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::time::Duration;

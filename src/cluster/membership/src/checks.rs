@@ -1,24 +1,21 @@
 //! Direct checks: requests that test whether one specific member responds.
 //!
 //! A check fails if the member itself sends no message within two round trips. The member is then
-//! *unresponsive* until its next message.
+//! unresponsive until its next message.
 //!
 //! A check starts for one of these reasons:
 //!
 //! - **A sign of failure.** An unanswered probe, a late heartbeat or a broken connection triggers a
-//!   check and an indirect probe, which is a ping through other members. The member is suspected if
-//!   both fail.
+//!   check and an indirect probe. The member is suspected if both fail.
 //! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently, had no time to refute a suspicion, or is a neighbor, which this node probes
-//!   regularly. The two sides of a healed partition therefore do not mark live members as down.
+//!   was seen recently, had no time to refute a suspicion, or is a neighbor. The two sides of a
+//!   healed partition therefore do not mark live members as down.
 //! - **Confirmation.** Another node suspects the member. If that node requested the check, it
 //!   receives the result.
 //!
 //! A member has at most one check in progress, which may serve several of these purposes.
 //!
-//! foca is the SWIM library. `swim` holds its state, and `table` is this crate's member table, in
-//! which *live* means alive or suspect. A member's generation increases when it restarts or
-//! rejoins, and its incarnation when it refutes a suspicion.
+//! `swim` holds foca's state, and `table` is this crate's member table.
 
 use super::identity::{self, Member as FocaMember};
 use super::table::MemberInfo;

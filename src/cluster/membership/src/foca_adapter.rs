@@ -5,11 +5,9 @@
 //! so its timers are dropped, and `neighbors` starts the probes.
 //!
 //! Every call returns its effects, so nothing is buffered between calls. foca does not expose the
-//! local incarnation (the counter that a node increases to refute a suspicion), so the adapter
-//! reads it from the packets that foca produces.
+//! local incarnation, so the adapter reads it from the packets that foca produces.
 //!
-//! A member is *active* in foca if it is alive or suspect. An *announcement* introduces this node
-//! to a member, which responds with part of its member list.
+//! A member is *active* in foca if it is alive or suspect.
 
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
 use foca::{Foca, NoCustomBroadcast, Notification};

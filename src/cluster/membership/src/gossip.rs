@@ -1,14 +1,11 @@
-//! Validation of received gossip packets, before they go to foca, the library that implements SWIM.
-//! The module `effects` handles foca's results.
+//! Validation of received gossip packets, before they go to foca. The module `effects` handles
+//! foca's results.
 //!
 //! foca applies every update in a packet. If this node does not accept some of the updates, foca
 //! therefore gets the packet's header and the accepted updates separately.
 //!
-//! A packet names a *generation* of its sender and of its recipient: a number that a node increases
-//! when it restarts or *rejoins* (restarts only this protocol). A *worker* is a node whose reports
-//! about other nodes are not trusted. To *admit* a member is to add it to the member table.
-//!
-//! A *check* is a direct request that tests whether one member responds.
+//! A packet names a generation of its sender and of its recipient. To *admit* a member is to add it
+//! to the member table.
 
 mod effects;
 

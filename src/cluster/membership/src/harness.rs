@@ -4,9 +4,6 @@
 //! form. A stream survives packet loss, at the cost of a retransmission delay, but not a partition.
 //!
 //! The *hub* stands for the leader, whose lease renewals are the heartbeats of a real cluster.
-//!
-//! The [crate's documentation](crate#terms) defines *generation*, *incarnation*, *rejoin*,
-//! *heartbeat* and *worker*.
 
 use super::{Config, HeartbeatPeers, Membership, Output};
 use peer_model::ids::NodeId;

@@ -2,12 +2,12 @@
 //!
 //! The leader regularly renews its lease with the voters, and these messages serve as heartbeats. A
 //! *heartbeat peer* is a member from which this node expects them. If a heartbeat is late, this
-//! node *checks* the peer: it sends a request, and suspects the peer if there is no response.
+//! node checks the peer, and suspects it if there is no response.
 //!
 //! If heartbeats cover every member and there is no sign of a failure, SWIM probes become rare. Any
 //! open check or suspicion restores the normal probe rate.
 //!
-//! Deadlines are in *detector time*, a clock that pauses while this node's process is stalled.
+//! Deadlines are in detector time.
 
 use super::Membership;
 use super::timers::TimerEvent;

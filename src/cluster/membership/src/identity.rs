@@ -1,10 +1,9 @@
-//! Member identities for foca, the library that implements SWIM, and the encoding of its packets.
+//! Member identities for foca, and the encoding of its packets.
 //!
-//! An identity is a node's stable id, its address and its *generation*, a number that increases
-//! whenever the node restarts or rejoins the cluster. foca keys members by the stable id alone
-//! (`Identity::Addr`), so a restart changes a member's identity and does not add a second member.
-//! foca never renews an identity by itself. Only [`Membership`](super::Membership) raises the
-//! generation, because the new value must be persisted.
+//! An identity is a node's stable id, its address and its generation. foca keys members by the
+//! stable id alone (`Identity::Addr`), so a restart changes a member's identity and does not add a
+//! second member. foca never renews an identity by itself. Only [`Membership`](super::Membership)
+//! raises the generation, because the new value must be persisted.
 //!
 //! Decoding is bounded by the packet size. It rejects generations above [`MAX_GENERATION`], which
 //! reserves the higher values for *tombstones*: local identities that keep a removed node down

@@ -1,8 +1,8 @@
 //! Graceful leaves, after which a member is expected to return, and permanent removals.
 //!
-//! A member that has left gracefully is *away* for a grace period, and down after it. In a large
-//! cluster, a node has connections to only a few members, its *neighbors*, so the nodes that
-//! receive a leave message relay it. Worker nodes relay nothing, because they are not trusted.
+//! A member that has left gracefully is away for a grace period, and down after it. In a large
+//! cluster, a node has connections only to its neighbors, so the nodes that receive a leave message
+//! relay it. Worker nodes relay nothing, because they are not trusted.
 
 use super::identity::{Identity, Member as FocaMember};
 use super::{Delivery, Membership, Output, SyncScope};

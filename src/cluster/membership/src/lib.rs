@@ -10,8 +10,7 @@
 //! - A member is keyed by its stable id and not by foca's identity, so a quick restart does not
 //!   mark the member as down.
 //! - A node never accepts gossip about itself. A suspected node refutes the suspicion. A node that
-//!   is reported as down, or with a generation (a restart counter) above its own, rejoins under a
-//!   higher generation.
+//!   is reported as down, or with a generation above its own, rejoins under a higher generation.
 //! - A report that a live member is down is normally verified first, by a request to that member or
 //!   by a suspicion that it can refute. The two sides of a healed partition therefore do not mark
 //!   each other's members as down.
@@ -31,6 +30,8 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
 //! - **Member**: another node in this node's member table. An **entry** is the description of one
 //!   node that is sent to other nodes.
 //! - **Liveness**: a member's state. **Alive** is the normal state. A **suspect** member may have
@@ -39,13 +40,11 @@
 //!   **Live** means alive or suspect.
 //! - **Presumed alive**: a flag on an away or down member that is probably running, although this
 //!   node has had no contact with the member since this node started or was partitioned.
-//! - **Generation**: a persisted number that a node increases at every restart and rejoin.
 //! - **Incarnation**: SWIM's counter within one generation. A node **refutes** a suspicion of
 //!   itself by gossiping a higher incarnation.
 //! - **Gossip**: member updates that foca's packets pass from node to node. A **direct message**
 //!   comes from the member itself. A member is **seen** when a direct message arrives.
-//! - **Neighbor**: a member that this node probes and gossips with. In a **small cluster**, all
-//!   live members are neighbors. In a **large cluster**, at most six are.
+//! - **Small cluster**: all live members are neighbors. In a **large cluster**, at most six are.
 //! - **Probe**: SWIM's periodic ping of one neighbor. An unanswered probe leads to a check and to
 //!   an **indirect probe**, which repeats the ping through other members.
 //! - **Direct check**, or **check**: a request to one specific member, outside the probe schedule.
@@ -61,8 +60,6 @@
 //!   entries that differ.
 //! - **Rejoin**: a restart of the membership protocol with a higher generation, while the agent
 //!   keeps running.
-//! - **Worker**: a node whose role lets it only run tasks, and whose reports about other nodes are
-//!   not trusted. Every other node is a **full node**.
 //! - **Isolated**: this node has received no message from any member for several probe periods.
 //! - **Stall**: a period in which this node's process does not run, for example due to swapping.
 //!   **Detector time** is the failure detector's clock, which pauses during stalls.

@@ -8,8 +8,6 @@
 //!
 //! Newer samples displace older ones, so the slowdown ends a few probes after the load. A crash
 //! causes no slowdown, because a crashed member does not answer at all.
-//!
-//! A *probe* is the failure detector's periodic ping of one member.
 
 use super::{Config, Membership};
 use peer_model::ids::NodeId;

@@ -2,9 +2,6 @@
 //!
 //! As in Lifeguard, a node probes more slowly if its probes fail while it receives nothing, or if
 //! it has to refute suspicions.
-//!
-//! A *probe* is the periodic ping of one member, and a *check* is the extra request that follows an
-//! unanswered probe.
 
 use peer_model::time::MonoTime;
 use std::time::Duration;

@@ -3,18 +3,18 @@
 //! Every message needs a QUIC connection. If probes and gossip went to random members, each node
 //! would need a connection to every member, or a TLS handshake for every probe.
 //!
-//! In a small cluster (up to `MAX_DIRECT_PUSH_NODES` other members), all members that are *live*,
-//! which means alive or suspect, are neighbors. In a large cluster, the alive members are placed on
-//! [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018). A node's neighbors are its predecessor
-//! and its successor on each ring. This has three results:
+//! In a small cluster (up to `MAX_DIRECT_PUSH_NODES` other members), all live members are
+//! neighbors. In a large cluster, the alive members are placed on [`RINGS`] hash rings, as in Rapid
+//! (Suresh et al., 2018). A node's neighbors are its predecessor and its successor on each ring.
+//! This has three results:
 //!
 //! - Nodes with the same member table select each other, so both directions share a connection.
 //! - Each ring connects all members, so a message that every node relays reaches every node.
 //! - Each member is probed as often as with random probes. When a neighbor is suspect, the next
 //!   member on its ring replaces it, so the failure of many members is detected too.
 //!
-//! foca, the SWIM library, cannot restrict its choice of members. This file therefore redirects
-//! foca's gossip, and the module `probing` sends the probes, which are SWIM's periodic pings.
+//! foca cannot restrict its choice of members. This file therefore redirects foca's gossip, and the
+//! module `probing` sends the probes.
 
 mod probing;
 

@@ -7,8 +7,7 @@
 //! contact.
 //!
 //! This file exchanges the buckets. `entry_lists` handles the messages that carry plain lists of
-//! entries, and `merge` applies received entries to the table. An *entry* is one member's id,
-//! address and state.
+//! entries, and `merge` applies received entries to the table.
 
 mod entry_lists;
 mod merge;

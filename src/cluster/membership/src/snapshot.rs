@@ -1,8 +1,8 @@
 //! The list of members that a node persists or sends in a join response, and its restoration.
 //!
 //! In this list, the state `Down` means that a member had failed, and any other state that it was
-//! probably running. A restored member of the second kind is *presumed alive*. It is *away* for a
-//! grace period, in which it can respond before it counts as down.
+//! probably running. A restored member of the second kind is presumed alive. It is away for a grace
+//! period, in which it can respond before it counts as down.
 
 use super::identity::Identity;
 use super::table::MemberInfo;

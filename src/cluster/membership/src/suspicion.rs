@@ -1,20 +1,17 @@
 //! Suspicions: the time that a silent member gets to show that it is running, before it is marked
-//! as down. They follow Lifeguard (Dadgar, Phillips and Currey, 2018), on top of foca, the SWIM
-//! library.
+//! as down. They follow Lifeguard (Dadgar, Phillips and Currey, 2018), on top of foca.
 //!
 //! 1. This node suspects a member that answers neither directly nor through other members.
-//! 2. It notifies the suspect repeatedly. A running suspect *refutes* the suspicion by gossiping a
-//!    higher incarnation number.
-//! 3. It requests a few other members, the *confirmers*, to check the suspect. Each one that gets
-//!    no response shortens the timeout, down to a third.
+//! 2. It notifies the suspect repeatedly. A running suspect refutes the suspicion.
+//! 3. It requests a few confirmers to check the suspect. Each one that gets no response shortens
+//!    the timeout, down to a third.
 //! 4. At the timeout, the module `expiry` marks the suspect as down or gives it more time.
 //!
 //! The fault may be this node's own, so this file also collects two kinds of evidence for `expiry`:
 //!
 //! - A *reference round trip* is any member's answer to a probe that was sent during the suspicion.
 //!   Without one, the suspect's answer could still be waiting in a queue.
-//! - This node is *isolated* if it receives no messages at all. When messages arrive again, it
-//!   resends and extends its suspicions.
+//! - This node may be isolated. When messages arrive again, it resends and extends its suspicions.
 //!
 //! Finally, this file follows up on other nodes' suspicions whose outcome never arrives.
 

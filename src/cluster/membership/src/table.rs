@@ -1,13 +1,7 @@
 //! The member table: the address and liveness of every other node, by stable id.
 //!
-//! The table combines the list of foca, the SWIM library, with graceful leaves, members restored
-//! from disk and removals by an operator. The table has at most `MAX_MEMBERS` entries.
-//!
-//! A member's *liveness* is alive, suspect, away or down, and the first two count as *live*. An
-//! *away* member is expected to return within a grace period, because it left gracefully or this
-//! node has just started. A member's *generation* increases whenever it restarts or rejoins.
-//!
-//! Within a generation, a member increases its *incarnation* to refute a suspicion.
+//! The table combines foca's list with graceful leaves, members restored from disk and removals by
+//! an operator. The table has at most `MAX_MEMBERS` entries.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;

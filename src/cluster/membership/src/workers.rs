@@ -1,5 +1,4 @@
-//! Membership with *workers*, the nodes whose reports about other nodes are not trusted. All other
-//! nodes are *full nodes*.
+//! Membership with workers, whose reports about other nodes are not trusted.
 //!
 //! - **Hints.** A worker is the authority only on its own entry. Its report that another member has
 //!   failed starts the receiver's own check, and everything else that it reports is dropped. Only
@@ -10,10 +9,10 @@
 //! - **Local verdicts.** A worker still detects failures itself, but its *verdict* that a member is
 //!   suspect or down stays local. The member therefore never refutes it. Instead, the worker
 //!   withdraws the verdict when the member responds.
-//! - **Lost generations.** A node's generation increases with every restart. After a restore of its
-//!   disk, a node may run a lower generation than a worker has seen, and that worker ignores it.
-//!   The node then rejoins above the generation that the worker reports. To limit abuse, it accepts
-//!   one such report per worker and run, and none after the worker has used the current generation.
+//! - **Lost generations.** After a restore of its disk, a node may run a lower generation than a
+//!   worker has seen, and that worker ignores it. The node then rejoins above the generation that
+//!   the worker reports. To limit abuse, it accepts one such report per worker and run, and none
+//!   after the worker has used the current generation.
 //!
 //! In a cluster without workers, this module has no effect.
 

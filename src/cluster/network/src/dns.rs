@@ -3,8 +3,6 @@
 //! The engine's resolver forwards a container's query from the container's own address. That
 //! address determines which networks' names the container can resolve, and in which [`Scope`]s:
 //! those for everyone, for its stack and for its own service.
-//!
-//! A *standalone* container is one that is not a task of a service.
 
 mod ambiguous_names;
 

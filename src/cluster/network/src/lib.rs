@@ -1,9 +1,9 @@
 //! The decisions of the cluster network: addresses, each node's network table, and DNS answers.
 //!
 //! Every network has one subnet, which is the same on all nodes. On each node, an ordinary Docker
-//! bridge represents the network. The node's *router*, a network namespace that `peer-netd`
-//! manages, is connected to each of these bridges. It forwards packets to other nodes through a
-//! tunnel, balances virtual IPs, and serves DNS.
+//! bridge represents the network. The node's router, which `peer-netd` manages, is connected to
+//! each of these bridges. It forwards packets to other nodes through a tunnel, balances virtual
+//! IPs, and serves DNS.
 //!
 //! - [`allocator`] runs on the leader. It allocates subnets, virtual IPs, blocks and task
 //!   addresses.
@@ -26,20 +26,21 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
 //! - A **virtual IP** is a service's stable address on one network. Its **backends** are the task
 //!   addresses over which it is balanced.
 //! - A **block** is a small part of a subnet that one node may use without the leader. A
 //!   **standalone container** is one that is not a task, and gets its address from a block of an
 //!   attachable network.
-//! - The **ingress network** is the built-in network that carries published ports between nodes.
 //! - The **tunnel** is the WireGuard or VXLAN link between routers, and a **peer** is another node
 //!   that may use it.
 //! - A task is **live** if its desired state is `Ready` or `Running`. It is **finished** once it
 //!   has ended and will not run again.
 //! - A node's **liveness** is the failure detector's view of it: alive, suspect, away or down, from
-//!   best to worst. It is away while its agent restarts.
-//! - During a **canary release**, the **canary** tasks run a new revision beside the **stable**
-//!   ones. A **split** gives them a fixed share of the connections.
+//!   best to worst.
+//! - During a canary release, the **canary** tasks run a new revision beside the **stable** ones. A
+//!   **split** gives them a fixed share of the connections.
 
 pub mod allocator;
 pub mod builder;

@@ -2,11 +2,6 @@
 //!
 //! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table,
 //! or on the number of a service's tasks.
-//!
-//! The *router* is the network namespace that connects a node's bridges to other nodes, through a
-//! WireGuard or VXLAN *tunnel*. The *ingress network* carries published ports between nodes. A
-//! *virtual IP* is a service's stable address, which is balanced over its *backends*. A *block* is
-//! a part of a subnet that belongs to one node.
 
 mod changes;
 mod events;

@@ -1,9 +1,8 @@
 //! Canary releases: the steps with which a rollout begins if its spec has a canary policy.
 //!
-//! A *slot* is one replica's position in a service. The *stable slots* keep running the old
-//! revision, which is the rollout's `from`. Additional *canary slots* run the new revision, `to`,
-//! and receive a share of the traffic. `rolling_update` fills and repairs both kinds in the same
-//! way.
+//! The *stable slots* keep running the old revision, which is the rollout's `from`. Additional
+//! *canary slots* run the new revision, `to`, and receive a share of the traffic. `rolling_update`
+//! fills and repairs both kinds in the same way.
 //!
 //! A release is *in its steps*, or *active*, until it ends in one of three ways:
 //!

@@ -1,8 +1,5 @@
 //! The disruption budget, which limits how many slots of a service are replaced at the same time.
 //!
-//! A *slot* is one replica's position in a service, and a *successor* is the new task that replaces
-//! its current one. A task is *serving* if it is running and its node is not down.
-//!
 //! The budget is the update config's parallelism. It limits two counts:
 //!
 //! - Slots *in transition*: from the start of a replacement until the new task has served for the
@@ -18,9 +15,7 @@
 //! count against the budget, because they do not reduce availability. Spec updates are not prepared
 //! in advance, so that a bad release has time to fail before it reaches the next slot.
 //!
-//! A *stop-first* replacement stops the old task before its successor starts. A node is *lost* if
-//! it is down or removed, or its engine stays unreachable. `probes::hit` only records that a test
-//! has reached a rare case.
+//! `probes::hit` only records that a test has reached a rare case.
 
 mod queues;
 

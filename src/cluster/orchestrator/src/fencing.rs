@@ -1,19 +1,17 @@
 //! The leader's side of fencing for at-most-once tasks.
 //!
-//! An *at-most-once* task belongs to a service with `--stop-after-disconnect`. It runs only while
-//! it has a *permit*: a time-limited permission from the leader. Each node periodically sends
-//! permit requests that list its tasks (see `fencing` in `peer-executor`).
+//! Each node periodically sends permit requests that list its tasks (see `fencing` in
+//! `peer-executor`).
 //!
-//! Invariant: while a task may be running, no other task of its *slot* (its replica position)
-//! receives a permit.
+//! Invariant: while a task may be running, no other task of its slot receives a permit.
 //!
 //! A task may be running until its node reports that it is not, or until the *fencing timeout* has
 //! passed. That timeout covers the permit's lifetime, clock drift and the stop grace period. It
 //! counts from:
 //!
 //! - the node's last request;
-//! - the start of this leader's *term* (its period of leadership), if the node has sent no request
-//!   since then, because its last permit came from an earlier leader;
+//! - the start of this leader's term, if the node has sent no request since then, because its last
+//!   permit came from an earlier leader;
 //! - the last time that the node's machine was seen up without its agent, if that is later, because
 //!   nothing can stop the container then.
 //!

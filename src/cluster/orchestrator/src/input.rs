@@ -1,9 +1,4 @@
 //! The cluster state that the orchestrator reads.
-//!
-//! A *slot* is one replica's position in a service. A *revision* is one version of its spec, and a
-//! *rollout* is an update or a rollback. A volume's *binding* names the node that has its data. The
-//! *moves* of a rebalancing name the tasks to move, each with its new node. A record is *committed*
-//! once a majority of the voters has it, so that every later leader does too.
 
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::ObjectId;

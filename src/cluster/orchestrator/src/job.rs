@@ -1,13 +1,12 @@
 //! Reconciliation of jobs, which are services whose tasks run to completion.
 //!
-//! A *slot* is one replica's position in a job. It is complete when one of its tasks has exited
-//! successfully. It is *open* if it needs a task, and *busy* if it counts against the limit on
-//! concurrent tasks. A node is *lost* if it is down or removed, or its engine stays unreachable.
+//! A job's slot is complete when one of its tasks has exited successfully. It is *open* if it needs
+//! a task, and *busy* if it counts against the limit on concurrent tasks.
 //!
 //! Each revision of an ordinary job is a separate run (Docker's `JobIteration`). An update stops
 //! the remaining tasks of the previous run and starts again. A scheduled job, a pre-start hook and
-//! a one-off command instead have *recorded runs*, which [`crate::runs`] manages. Their tasks start
-//! only with a *grant*: a permission that is committed to the command log.
+//! a one-off command instead have recorded runs, which [`crate::runs`] manages. Their tasks start
+//! only with a grant.
 //!
 //! Each slot runs *at least* once. It gets a new task if its node was lost, drained or restarted
 //! while the task was running, or if the task must leave its node because of its volumes or because
@@ -19,11 +18,10 @@
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
 //! jobs after a leader change (moby#53632).
 //!
-//! A reconciliation usually reads (*loads*) only the slots that have changed. `self.index`
-//! remembers the state of the other slots as `Mark`s.
+//! A reconciliation usually loads only the slots that have changed. `self.index` remembers the
+//! state of the other slots as `Mark`s.
 //!
-//! A *pre-start hook* is a job that must succeed before the tasks of its *owner*, another service,
-//! start. A task is *prepared* if its container is created but not started.
+//! The *owner* of a pre-start hook is the service whose tasks wait for it.
 
 use super::ServiceReconciler;
 use super::progress::SlotVerdict;

@@ -5,17 +5,17 @@
 //!
 //! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a failed node and a task
 //! that keeps failing on its node all lead to the same action: replace the task. They share one
-//! *disruption budget* per service, which limits how many tasks are replaced at the same time.
+//! disruption budget per service.
 //!
 //! All state that must survive a leader change is stored in replicated records. [`Orchestrator`]
 //! holds only what a new leader can rebuild from the records or by waiting.
 //!
 //! # Terms
 //!
-//! - A **slot** is one replica's position in a service. Successive tasks fill the same slot. It is
-//!   **loaded** if the current reconciliation has read its tasks.
-//! - A **revision** is one immutable version of a service's spec. A **rollout** replaces the tasks
-//!   with those of another revision: it is an update or a rollback.
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
+//! - A slot is **loaded** if the current reconciliation has read its tasks.
+//! - A rollout is an **update** or a **rollback**.
 //! - A **plan** is the result of one call to [`Orchestrator::reconcile`].
 //! - A task is **live** if its desired state is `Ready` or `Running`. It is **serving** if it is
 //!   reported as running and its node is not down. Neither implies the other.
@@ -24,7 +24,8 @@
 //! - An **attempt** is one run of a task's container. A restart on the same node is a new attempt.
 //! - A task has **completed** if it exited with code 0, and [`ServiceSpec::may_complete`] holds.
 //!   That is a success. Every other exit is a failure.
-//! - An **at-most-once** task runs only while it has a time-limited **run permit** from the leader.
+//! - An **at-most-once** task has `--stop-after-disconnect`, and runs only while it has a run
+//!   permit.
 //! - A node is **lost** if it is down or removed, or if its engine has stayed unreachable.
 //! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
 //! - The **target** revision is the one that all slots should run in the end. A task is

@@ -3,8 +3,7 @@
 //! `/srv/media` and `/srv/media/films` have one binding each, but they are one set of files. A task
 //! therefore also follows the bindings of the directories above and below its own.
 //!
-//! A *claim* is a task's use of a volume or a host directory. A *binding* names the node that has
-//! its data. A task *follows* a binding by running on that node.
+//! A task *follows* a binding by running on the node that it names.
 
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;

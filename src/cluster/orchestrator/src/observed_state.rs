@@ -1,9 +1,4 @@
 //! Queries about the state of a service's tasks and of their nodes. None of them changes a task.
-//!
-//! An *attempt* is one run of a task's container, and a restart on the same node is a new attempt.
-//! A *slot* is one replica's position in a service. A task is *live* if its desired state is
-//! `Ready` (create the container) or `Running`. An *at-most-once* task runs only while it has a
-//! time-limited permit from the leader.
 
 use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};

@@ -1,12 +1,10 @@
 //! The entry point for a leader: tracks what has changed, and reconciles the affected slots.
 //!
-//! A *slot* is one replica's position in a service. Each call to `reconcile` returns a *plan*: the
-//! records to write. It visits only the slots that are *due*. A [`Scope`] names slots of one
-//! service, and the [`Worklist`] has the due scopes and the timers. A *resync* makes all services
-//! due.
+//! Each call to `reconcile` returns a plan. It visits only the slots that are
+//! [due](crate::worklist). A [`Scope`] names slots of one service, and the [`Worklist`] has the due
+//! scopes and the timers. A *resync* makes all services due.
 //!
-//! A task's *reservation* is what it holds on its node, such as memory and host ports. A slot
-//! *awaits capacity* while no node has room for its task.
+//! A slot *awaits capacity* while no node has room for its task.
 //!
 //! Two rules delay the replacement of tasks. A node whose engine is unreachable keeps its tasks for
 //! the *engine grace period*. After a *mass failure*, in which more than a third of the nodes go

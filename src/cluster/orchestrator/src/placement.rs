@@ -4,10 +4,8 @@
 //! failures that make the scheduler avoid a node. `port_conflicts` repairs a host port that was
 //! assigned twice.
 //!
-//! A task's *reservation* is what it holds on its node: CPUs, memory and host ports. A volume is
-//! *bound* if a record names the node that has its data. A *successor* is a task that replaces
-//! another in its *slot* (its replica position). With *start-first*, both run at once for a while.
-//! With *stop-first*, the successor has the desired state `Ready` until the old task has ended.
+//! A [start-first](crate::rolling_update) successor runs beside the old task for a while. A
+//! stop-first one has the desired state `Ready` until the old task has ended.
 
 mod node_failures;
 mod port_conflicts;

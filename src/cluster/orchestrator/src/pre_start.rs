@@ -1,12 +1,10 @@
 //! The effect of a service's pre-start hook and one-off commands on its own tasks.
 //!
-//! A *hook* is a job that must succeed before the tasks of a new revision start. Hooks and one-off
-//! commands run as internal jobs that the service *owns*. The request that updates a service also
-//! queues the runs of its hook, and [`crate::runs`] executes them. This module only reads their
-//! committed results.
+//! Hooks and one-off commands run as internal jobs that the service *owns*. The request that
+//! updates a service also queues the runs of its hook, and [`crate::runs`] executes them. This
+//! module only reads their committed results.
 //!
-//! A *slot* is one replica's position in a service. A volume is *bound* if a record names the node
-//! that has its data. The service *lends* such a volume while a one-off task must be its only user.
+//! The service *lends* a bound volume while a one-off task must be its only user.
 //!
 //! # Invariants
 //!

@@ -1,15 +1,15 @@
 //! The verdict on a service: in progress, converged, or failed with a cause.
 //!
-//! Each *slot* (replica position) has a verdict of its own, which `self.index` keeps between
-//! reconciliations. The service's verdict follows from those and from the state of its update or
-//! rollback, the *rollout*. `slots` judges one slot, this file combines the verdicts, and `history`
-//! keeps one verdict for each revision, its *outcome*. None of them changes a task.
+//! Each slot has a verdict of its own, which `self.index` keeps between reconciliations. The
+//! service's verdict follows from those and from the state of its rollout. `slots` judges one slot,
+//! this file combines the verdicts, and `history` keeps each revision's outcome. None of them
+//! changes a task.
 //!
 //! A task that keeps restarting is a failure only if a rollout has given up on it. A new service
 //! stays in progress instead, because its tasks may crash until another service has started.
 //!
 //! The *requested* revision is the one that an operator selected last, even if it was then rolled
-//! back automatically. A task has *completed* if it exited with code 0 and its spec allows that.
+//! back automatically.
 
 mod history;
 mod slots;

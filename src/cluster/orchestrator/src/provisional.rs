@@ -1,16 +1,16 @@
 //! Provisional replicas, which keep stateless services up while there is no leader.
 //!
-//! A *provisional* task is one that a node starts by itself, because no replica of the service is
-//! reachable. A service is *stateless* if its tasks have no data or identity of their own (see
+//! A node starts such a replica if no other replica of the service is reachable. A service is
+//! *stateless* if its tasks have no data or identity of their own (see
 //! [`ServiceSpec::is_stateless`]).
 //!
 //! Every node of the partition evaluates [`provisional_tasks`] on its own records. Rendezvous
 //! hashing selects the same node everywhere, and only that node writes the task. If the nodes'
 //! views differ, two replicas may start, which is harmless for a stateless service.
 //!
-//! A provisional task takes the slot (replica position) of a task on an unreachable node. To the
-//! next leader it is an ordinary second task in that slot: the leader adopts it if the slot needs
-//! it, and otherwise stops it once the other task is serving.
+//! A provisional task takes the slot of a task on an unreachable node. To the next leader it is an
+//! ordinary second task in that slot: the leader adopts it if the slot needs it, and otherwise
+//! stops it once the other task is serving.
 
 use super::ReconcileInput;
 use super::reservations::Reservations;

@@ -2,10 +2,6 @@
 //!
 //! This file decides why a replacement starts, `cancellation` why it is given up, and `order` which
 //! update order it uses.
-//!
-//! A *slot* is one replica's position in a service. A *rollout* is an update or a rollback, and its
-//! *target* is the revision that it leads to. A task is *outdated* if it does not match its slot's
-//! revision. A node is *lost* if it is down or removed, or its engine stays unreachable.
 
 mod cancellation;
 mod order;

@@ -1,11 +1,10 @@
 //! Rolling updates, and every other kind of task replacement.
 //!
-//! A *slot* is one replica's position in a service. To replace its task, the leader creates a
-//! *successor* in the same slot. Updates, rollbacks, drains and rebalancing all work this way, in
-//! one of two orders:
+//! To replace a slot's task, the leader creates a successor in the same slot. Updates, rollbacks,
+//! drains and rebalancing all work this way, in one of two orders:
 //!
-//! - **stop-first**: the successor is prepared (image pulled, container created) while the old task
-//!   runs. Then the old task is stopped. The successor starts after the old task has ended.
+//! - **stop-first**: the successor is prepared while the old task runs. Then the old task is
+//!   stopped. The successor starts after the old task has ended.
 //! - **start-first**: the successor starts while the old task runs. The old task is stopped after
 //!   the successor is reported as running.
 //!
@@ -14,11 +13,8 @@
 //! 1. Stop the tasks that cannot stay, such as those on failed nodes (`lost_nodes`).
 //! 2. Fill the empty slots.
 //! 3. Advance the replacements in progress (`occupied_slots`).
-//! 4. Start new replacements. `replacement_rules` decides which tasks need one. The *disruption
-//!    budget* limits how many slots are replaced at the same time.
-//!
-//! A task is *live* if its desired state is `Ready` (only prepare it) or `Running`. `soft_state`
-//! has what the leader keeps only in memory, such as timers.
+//! 4. Start new replacements. `replacement_rules` decides which tasks need one. The
+//!    [disruption budget](crate::disruption_budget) limits them.
 
 mod lost_nodes;
 mod occupied_slots;

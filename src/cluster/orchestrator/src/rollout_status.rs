@@ -1,9 +1,9 @@
-//! The status of a rollout, which is an update or a rollback. Its stages are in the modules
-//! `start`, `failures` and `completion`. The tasks themselves are replaced in `rolling_update`.
+//! The status of a rollout. Its stages are in the modules `start`, `failures` and `completion`. The
+//! tasks themselves are replaced in `rolling_update`.
 //!
-//! A rollout leads `from` the last good revision `to` the service's current one, its *target*. A
-//! task has `in_rollout` set if a rollout created it. Its failure counts against the rollout until
-//! it has run for the *monitor period*.
+//! A rollout leads `from` the last good revision `to` the service's current one, its target. A task
+//! has `in_rollout` set if a rollout created it. Its failure counts against the rollout until it
+//! has run for the *monitor period*.
 //!
 //! The rollout record does not store which replicas are updated. That is derived from the revisions
 //! that they run. The record has only the inputs of the failure ratio, `failed` and `total`.

@@ -5,10 +5,9 @@
 //! steps:
 //!
 //! 1. A request or the schedule (module `schedule`) adds it to the record.
-//! 2. [`crate::job`] creates a task in each slot (replica position). Its node prepares the
-//!    container, but does not start it.
-//! 3. Each prepared task gets a *grant*, its permission to start (`grants`). Once that is
-//!    committed, the task starts.
+//! 2. [`crate::job`] creates a task in each slot. Its node prepares the container, but does not
+//!    start it.
+//! 3. Each prepared task gets a grant (`grants`). Once that is committed, the task starts.
 //! 4. The result is committed (`results`), and the tasks become history.
 //!
 //! The grant comes after the preparation, so that the task's node certainly has the task's record.
@@ -17,7 +16,7 @@
 //! # Invariants
 //!
 //! - Under the restart condition `none`, a slot gets one grant, so it runs at most once.
-//! - Each time at which a schedule is due (an *instant*) is recorded: as a run, as skipped, or as
+//! - Each [instant](crate::runs::schedule) of a schedule is recorded: as a run, as skipped, or as
 //!   missed. Only a missed one can be due again, after the clock has gone back.
 
 mod grants;

@@ -4,11 +4,6 @@
 //! disruption budget. Each total is the size of a set of slots with one [`Mark`]. A reconciliation
 //! recomputes the marks of the slots that it visits, and then reads the totals of all slots.
 //!
-//! A *slot* is one replica's position in a service, and a *successor* is the new task that replaces
-//! its current one. The slot is *in transition* until that task has served for the update delay.
-//! The *disruption budget* limits the number of such slots. A *surge* is a move that starts the
-//! successor first, and has its own limit.
-//!
 //! Invariant: a slot's entries are up to date, or the slot is on the worklist to be visited.
 
 use peer_model::ids::NodeId;

@@ -1,8 +1,4 @@
 //! The state of a service's rollout, and the revision that each slot should run because of it.
-//!
-//! A *slot* is one replica's position in a service, and a *revision* is one version of its spec. A
-//! *rollout* is an update or a rollback. A *hook* is a pre-start job that must succeed before the
-//! tasks of a revision start.
 
 use super::{ServiceReconciler, stable_revision_of_slot};
 use peer_model::injected_bugs::{Bug, is_injected};

@@ -1,11 +1,7 @@
 //! Slots: the set that a service should have, and the role of each task within a slot.
 //!
-//! A *slot* is one replica's position in a service, which successive tasks fill. A replicated
-//! service has numbered slots, and a global service has one for each node. A slot is *desired* if
-//! the service should have it, and *loaded* if this reconciliation has read its tasks. *Canary
-//! slots* are additional ones for a canary release (see [`crate::canary`]).
-//!
-//! A task is *live* until the leader decides to stop it.
+//! A replicated service has numbered slots, and a global service has one for each node. A slot is
+//! *desired* if the service should have it. A canary release adds [canary slots](crate::canary).
 //!
 //! `replicated` and `global` compute the desired slots of each mode, and `roles` assigns the roles.
 

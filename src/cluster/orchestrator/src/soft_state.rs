@@ -1,9 +1,7 @@
-//! The state that the leader keeps only in memory (*soft state*): timers and observations, measured
-//! with its own monotonic clock.
+//! The leader's soft state: timers and observations, measured with its own monotonic clock.
 //!
-//! This state is not replicated. It lasts for one *term*, which is one period of leadership. A new
-//! leader starts with only the set of down nodes. In the worst case it repeats a wait that the
-//! previous leader had begun.
+//! This state is not replicated. It lasts for one term. A new leader starts with only the set of
+//! down nodes. In the worst case it repeats a wait that the previous leader had begun.
 //!
 //! This file has the timers of nodes, canary steps and job runs. `task_timers` has those of tasks,
 //! `rebalancing` those of automatic rebalancing, and `rescheduling` limits how fast the tasks of

@@ -2,8 +2,7 @@
 //!
 //! Most reconciliations change at most one task, so a task is copied only when it is modified.
 //!
-//! A *slot* is one replica's position in a service. It is *loaded* once the overlay has read its
-//! tasks. Most methods see only the loaded slots.
+//! Most methods see only the loaded slots.
 
 use super::{Change, Records, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};

@@ -1,9 +1,8 @@
 //! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
 //!
-//! To *reap* a task is to delete its record. A *slot* is one replica's position in a service. Its
-//! *history* is its latest ended tasks, which `peer service ps` shows. An *orphan* is a task whose
-//! service was removed. An *at-most-once* task has `--stop-after-disconnect`: its slot gets no
-//! other running task until it has certainly stopped.
+//! To *reap* a task is to delete its record. A slot's *history* is its latest ended tasks, which
+//! `peer service ps` shows. An *orphan* is a task whose service was removed. The slot of an
+//! at-most-once task gets no other running task until that task has certainly stopped.
 
 use super::soft_state::SoftState;
 use super::worklist::Scope;

@@ -1,15 +1,14 @@
 //! Data that exists under one name on several nodes.
 //!
-//! A *binding* is the record that names the one node that has a volume's data, so it cannot
-//! describe such data. There are two cases. Services whose constraints keep them apart can mount
-//! the same host path. An existing service can have replicas that write to one name on several
-//! nodes, although the leader refuses a change that introduces this. In both, each *slot* (replica
-//! position) stays on the node where it last ran.
+//! A binding names only one node, so it cannot describe such data. There are two cases. Services
+//! whose constraints keep them apart can mount the same host path. An existing service can have
+//! replicas that write to one name on several nodes, although the leader refuses a change that
+//! introduces this. In both, each slot stays on the node where it last ran.
 //!
 //! - A *copy* is the data under such a name on one node. The copies are independent of each other.
 //! - A binding lists a service as *separate* if the service uses another copy than the bound one.
-//! - A *claim* is a task's use of a volume. It *binds* the volume only if the task writes to it. It
-//!   is *spread* if the replicas that share it already run on several nodes.
+//! - A [claim](crate::volumes) *binds* the volume only if the task writes to it. It is *spread* if
+//!   the replicas that share it already run on several nodes.
 //!
 //! Invariant: a new binding stops no task that has already written to its own copy.
 

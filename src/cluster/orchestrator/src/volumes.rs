@@ -1,21 +1,17 @@
 //! Keeps tasks on the nodes that have their data.
 //!
 //! A task *claims* its named volumes, host directories and anonymous volumes. Its first placement
-//! creates a *binding* for each one that it writes to: a record that names the selected node. Later
-//! tasks are placed only there. A stored binding is always *committed*: a majority of the voters
-//! has it. An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks
-//! stopped.
+//! creates a binding to the selected node for each one that it writes to. Later tasks are placed
+//! only there. A stored binding is always committed. An operation such as a move puts a hold on a
+//! binding, which keeps the volume's tasks stopped.
 //!
 //! A service can have data of its own on another node, under the name of a bound volume. The
-//! binding then lists that service as *separate*, and does not apply to it. See
-//! [`crate::unbound_data`].
+//! binding then lists that service as [separate](crate::unbound_data), and does not apply to it.
 //!
 //! This module looks up claims and bindings. `placement` derives a task's node from them, `binding`
 //! creates and updates the bindings, and `access` stops tasks or lets them start.
 //!
-//! A *plan* is one pass in which the leader computes its next changes. A *slot* is one replica's
-//! position in a service. An *exclusive writer* must be the only task of its service that writes to
-//! the volume.
+//! An *exclusive writer* must be the only task of its service that writes to the volume.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The worklist: the slots that must be reconciled now, and those that must be reconciled later.
 //!
-//! A *slot* is one replica's position in a service. It is *due* if the next plan must reconcile it.
-//! A *timer* makes a slot, or a whole service, due at a later time.
+//! A slot is *due* if the next plan must reconcile it. A *timer* makes a slot, or a whole service,
+//! due at a later time.
 
 use super::{Records, TaskFilter};
 use peer_model::ids::ServiceId;

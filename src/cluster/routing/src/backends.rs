@@ -1,4 +1,4 @@
-//! The *backends* of one published port or route: the tasks that may receive its new connections.
+//! The backends of one published port or route.
 
 use crate::Backend;
 use imbl::OrdMap;

@@ -1,7 +1,4 @@
-//! The *frontends*: the keys that select a set of *backends*, the tasks that receive connections.
-//!
-//! A *route* sends the HTTP requests for a host and a path to a service. Its *target* is a port
-//! inside that service's containers.
+//! The frontends: the keys that select a set of backends.
 
 use crate::Port;
 use peer_model::ids::ServiceId;

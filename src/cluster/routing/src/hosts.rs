@@ -1,7 +1,6 @@
 //! The routes of each host, and the rule that selects one for a request.
 //!
-//! A *route* sends the HTTP requests for a host and a path to a service. Each route is that
-//! service's *claim* on the host and the path.
+//! Each route is its service's *claim* on a host and a path.
 //!
 //! Invariant: a host and a path lead to one service. The leader refuses a second claim, but a
 //! service rollback in the old format version 1 can restore one. The oldest service then wins.

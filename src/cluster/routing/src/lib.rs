@@ -4,25 +4,26 @@
 //!
 //! # Terms
 //!
-//! - The **data plane** forwards the traffic of published ports. It is in `peer-mesh`.
-//! - A **route** sends the HTTP requests for a host and a path to a service. The **edge** is the
-//!   part of the data plane that serves the routes, on the HTTP port and the HTTPS port.
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
+//! - The **data plane** forwards the traffic of published ports, and includes the edge. It is in
+//!   `peer-mesh`.
 //! - A **frontend** is a published port, or the destination of routes.
 //! - An **endpoint** is a task of a service that has frontends. It is a **backend** of a frontend
 //!   while it may receive that frontend's new connections.
 //! - A **private** port has `listen` or `allow`. Only the agents' proxies carry its traffic.
 //! - A **target** is a port inside a container. A **local target** is one on this node.
-//! - A **deregistered** task is no longer a backend. It **drains** until its open connections have
+//! - A deregistered task is no longer a backend. It **drains** until its open connections have
 //!   ended.
 //! - A **range** is a long run of consecutive published ports, which is routed as a whole.
-//! - The **ingress network** is the built-in network over which the kernel reaches replicas on
-//!   other nodes. With **direct ports**, it uses the published port on that node's own address
-//!   instead. Otherwise the agent opens a **tunnel**, a QUIC stream to the other agent.
+//! - The kernel reaches replicas on other nodes over the ingress network. With **direct ports**, it
+//!   uses the published port on that node's own address instead. Otherwise the agent opens a
+//!   **tunnel**, a QUIC stream to the other agent.
 //! - A node's **liveness** is the failure detector's view of it: alive, suspect, away or down, from
 //!   best to worst.
-//! - During a **canary release**, the **canary** tasks run a new revision in additional slots,
-//!   beside the **stable** ones. A **split** gives them a fixed share of a port's traffic. A
-//!   **preview port** reaches only them.
+//! - During a canary release, the **canary** tasks run a new revision in additional slots, beside
+//!   the **stable** ones. A **split** gives them a fixed share of a port's traffic. A **preview
+//!   port** reaches only them.
 //!
 //! # Invariants
 //!

@@ -3,17 +3,7 @@
 //! [`Router`] only computes the table. It is unrelated to the network namespace that the cluster
 //! network calls a router.
 //!
-//! - A *frontend* is a published port, or the destination of HTTP routes. A service's *layout* is
-//!   the set of its frontends.
-//! - An *endpoint* is a task of such a service. It is a *backend* of a frontend while it may
-//!   receive that frontend's new connections.
-//! - A *local target* is a port of a container on this node. After its removal it *drains*: open
-//!   connections may continue.
-//! - An *ingress address* is a task's address on the network that carries published ports between
-//!   nodes. A local task *claims* it for each published port, so that it leads to the container.
-//! - A *range* is a run of consecutive published ports that is routed as a whole.
-//! - *Canary slots* are additional replicas that run a new revision, and receive a share of the
-//!   traffic during a canary release.
+//! After its removal, a local target drains: open connections may continue.
 //!
 //! `layout` and `endpoint` convert the input. `pools` selects a frontend's backends, and
 //! `ingress_claims` selects the container behind an ingress address. `port_owners` decides which

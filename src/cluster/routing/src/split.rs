@@ -1,8 +1,4 @@
 //! The split of a port's traffic between the stable tasks and the canary tasks of a release.
-//!
-//! In a canary release, *canary* tasks run the new revision in additional replicas (*slots*),
-//! beside the *stable* ones. A *backend* is a task that may receive connections. A *preview port*
-//! reaches only the canary tasks.
 
 use crate::Backends;
 use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};

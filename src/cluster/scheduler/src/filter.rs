@@ -4,8 +4,7 @@
 //! it fails.
 //!
 //! A `Reservation` is what the task needs, and a `NodeAllocation` is a node with the sum of its
-//! reservations. A `NodeUsage` is that sum without the task that is being replaced or checked. A
-//! *generic resource* is a countable one, such as a GPU.
+//! reservations. A `NodeUsage` is that sum without the task that is being replaced or checked.
 
 use super::node::{NodeInfo, NotReadyReason};
 use super::reservations::{NodeAllocation, NodeUsage, Port, Reservation};

@@ -16,6 +16,8 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
 //! - **Placement**: the selection of a node for one new task.
 //! - **Ready**: a node accepts new tasks. See [`NodeInfo::is_ready`].
 //! - **Reservation**: the CPUs, memory, generic resources and host ports that one task holds on its

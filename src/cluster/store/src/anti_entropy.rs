@@ -1,11 +1,10 @@
 //! Anti-entropy: two nodes compare their records and send each other the missing ones.
 //!
-//! Each run of an agent numbers its writes in its own *log*. A node's *version vector* has, for
-//! each log, the number up to which the node lacks no record. A round has these steps:
+//! A round has these steps:
 //!
 //! 1. The nodes compare one hash of their version vectors, and stop if it is equal.
 //! 2. If there are many logs, they group them into *buckets*, and compare one hash per bucket.
-//! 3. One node requests a *delta*: the current records above its version vector. The request's
+//! 3. One node requests a delta: the current records above its version vector. The request's
 //!    *scope* is all logs, or the buckets that differ.
 //! 4. The other node responds in pages, which `pages` builds and the module `delta` merges. If it
 //!    lacks records itself, it also sends a *reverse request*.
@@ -19,10 +18,10 @@
 //!
 //! - It detects that this node's disk was restored to an earlier state, because a peer has writes
 //!   of this node that the disk lacks.
-//! - It helps to *collect* tombstones (deletion markers), which a node may drop once every member
-//!   has acknowledged them. A node that is sent a tombstone that it has already collected responds
-//!   with [`Message::TombstonesCollected`]. The sender then stops waiting for acknowledgements,
-//!   which could otherwise take forever if a member has since failed.
+//! - It helps to collect tombstones, which a node may drop once every member has acknowledged them.
+//!   A node that is sent a tombstone that it has already collected responds with
+//!   [`Message::TombstonesCollected`]. The sender then stops waiting for acknowledgements, which
+//!   could otherwise take forever if a member has since failed.
 
 mod pages;
 mod push;

@@ -1,8 +1,7 @@
-//! Validation and merging of a *delta*: the records that this node lacks, sent by another node.
+//! Validation and merging of a delta that another node has sent.
 //!
-//! Each run of an agent numbers its writes in its own *log*, and the *version vector* has the
-//! number up to which this node lacks nothing in each log. For each log, a delta covers the numbers
-//! after its *base*, up to `up_to`. It omits *superseded* records, whose key has a newer version.
+//! For each log, a delta covers the numbers after its *base*, up to `up_to`. It omits *superseded*
+//! records, whose key has a newer version.
 //!
 //! That newer version may be on a later page, so the pages are merged together, in these steps:
 //!
@@ -10,8 +9,7 @@
 //! 2. `check_delta` finds what cannot be merged: logs whose base this node lacks, and records that
 //!    are *too far ahead*, because their timestamp exceeds the local clock by more than the allowed
 //!    drift.
-//! 3. `merge_records` stores the rest, except for tombstones (deletion markers) that this node has
-//!    already *collected*, which means dropped permanently.
+//! 3. `merge_records` stores the rest, except for tombstones that this node has already collected.
 //! 4. The version vector advances, and everything is written to disk at once and acknowledged.
 
 mod reassembly;

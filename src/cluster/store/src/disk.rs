@@ -1,8 +1,7 @@
 //! The disk format: loading the store, and queuing its disk writes.
 //!
-//! The disk has one entry for each record, and one for each *log*: the numbered writes of one
-//! *generation*, which is one run of an agent. A log's entry is the number up to which this node
-//! has its records. Together, these numbers are the *version vector*.
+//! The disk has one entry for each record, and one for each log. A log's entry is the number up to
+//! which this node has its records. Together, these numbers are the version vector.
 
 use crate::{DiskWrite, MAX_TIMESTAMP, Output, RecordAllocator, Store, hide_mismatched_value};
 use peer_model::ids::NodeId;

@@ -1,8 +1,6 @@
 //! Buffer for pushed records that have overtaken an earlier record of their log.
 //!
-//! A *log* is the numbered writes of one run of an agent, and a *push* sends new writes
-//! unrequested. The store merges a log in order, so a record cannot be merged after a *gap*, a
-//! missing number.
+//! The store merges a log in order, so a record cannot be merged after a *gap*, a missing number.
 //!
 //! Each message has its own stream, so a small push often arrives before an earlier large one.
 //! Requesting the missing records at every such gap would send the records in transit again and

@@ -1,11 +1,11 @@
 //! The replicated record store.
 //!
-//! The store keeps one version of each key, and defines the disk format. The records of *ordered*
+//! The store keeps one version of each key, and defines the disk format. The records of ordered
 //! keys come from the command log, and the `ordered` module applies them. The rest of this crate is
 //! about all other records. It merges their versions (last writer wins) and maintains this node's
-//! version vector, which summarizes the writes that it has. It does not interpret them, except for
-//! two rules: which node may write a key, and how far ahead a timestamp may be. A deletion leaves a
-//! marker, a tombstone, which the `tombstones` module later collects.
+//! version vector. It does not interpret them, except for two rules: which node may write a key,
+//! and how far ahead a timestamp may be. A deletion leaves a tombstone, which the `tombstones`
+//! module later collects.
 //!
 //! Invariants:
 //!
@@ -19,7 +19,7 @@
 //! and `lookups` reads them by type. `own_writes` and `merge` add records, and `disk` loads and
 //! persists them.
 //!
-//! Each generation (run) of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
+//! Each generation of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
 //! process assigns the numbers of a log, so a disk that was restored from a snapshot cannot produce
 //! two records with the same number. A log with no current record is removed from the version
 //! vector. Its entry covers no record that another node needs, and old generations would otherwise
@@ -27,17 +27,15 @@
 //!
 //! # Terms
 //!
-//! - A **record** is one version of a key. Its **stamp** (term, hybrid time, author) orders the
-//!   versions. A **tombstone** marks a key as deleted, and to **collect** it is to delete the
-//!   tombstone itself.
-//! - A **generation** is one run of an agent. A **log** is the numbered sequence of its writes. A
-//!   record's **position** is its log and its number there.
-//! - The **version vector** has, for each log, the number up to which this node lacks no record. A
-//!   log is **emptied** once none of its records is the current version of a key.
-//! - A **push** sends new records at once. **Anti-entropy** is the periodic comparison of two
-//!   version vectors. A **delta** has the records that one node lacks, and is sent in **pages**.
-//! - The **voters** elect the leader. A **full node** has all rights, and a **worker** may only run
-//!   tasks.
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate adds these:
+//!
+//! - A record's **stamp** (term, hybrid time, author) orders the versions of its key. Its
+//!   **position** is its log and its number there.
+//! - To **collect** a tombstone is to delete the tombstone itself.
+//! - A node's **version** of a log is the number up to which it lacks no record. A log is
+//!   **emptied** once none of its records is the current version of a key.
+//! - A **push** sends new records at once. A **delta** has the records that one node lacks, and is
+//!   sent in **pages**.
 //! - A received record is **rejected** permanently if it is invalid. It is **refused** if it cannot
 //!   be accepted yet, and is then sent again. [`Output::Rejected`] reports both.
 //! - A **disk rollback** is the restore of a node's disk to an earlier state, such as a snapshot of

@@ -1,10 +1,10 @@
 //! Validation of a received record, and the choice between two versions of a key.
 //!
-//! An invalid record is *rejected* permanently. A record that cannot be accepted yet, for example
-//! because of its timestamp, is *refused*, and the sender sends it again later.
+//! An invalid record is rejected. A record that cannot be accepted yet, for example because of its
+//! timestamp, is refused.
 //!
 //! Of two versions, the one from the higher leader term wins, and then the later one. The last
-//! tie-breaker is the *position*: the record's number in the log of its author's writes.
+//! tie-breaker is the position.
 //!
 //! A *leader-owned* record is one that the leader writes, such as a task. Every other record has
 //! `Term::ZERO`. A timestamp (`hlc`) comes from a hybrid logical clock.

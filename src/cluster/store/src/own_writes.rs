@@ -1,7 +1,6 @@
 //! This node's own writes, which get a timestamp and the next number of its log.
 //!
-//! Each *generation* (run of the agent) numbers its writes in a *log* of its own. A write is
-//! stored, queued for the disk, and then *pushed*: sent to the other nodes without a request.
+//! A write is stored, queued for the disk, and then pushed.
 
 use crate::merge::has_valid_term;
 use crate::{Output, Store};

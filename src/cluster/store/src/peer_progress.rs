@@ -1,11 +1,8 @@
 //! Replication progress of other nodes: the versions that each has acknowledged as durable.
 //!
-//! A *log* is the numbered writes of one run of an agent, and a node's *version* of it is the
-//! number up to which the node has them. A *version vector* has the versions of all logs.
-//!
-//! Storing that vector for every member of a large cluster would be expensive, so it is stored only
-//! for the voters, which elect the leader. For other nodes, only this node's own log is tracked,
-//! and the logs with tombstones (deletion markers) that are old enough to be dropped.
+//! Storing the version vector of every member of a large cluster would be expensive, so it is
+//! stored only for the voters. For other nodes, only this node's own log is tracked, and the logs
+//! with tombstones that are old enough to be dropped.
 
 use peer_model::ids::NodeId;
 use peer_model::record::LogId;

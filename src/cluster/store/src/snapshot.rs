@@ -8,8 +8,8 @@
 //! - A node whose disk is older than the retention of tombstones may have missed deletions. It does
 //!   the same with all of its records.
 //!
-//! A snapshot travels as a *delta*, the usual response with the records that a node lacks. Its
-//! *version vector* has the last number of each *log*, the numbered writes of one run of an agent.
+//! A snapshot travels as a [delta](crate::delta). Its version vector has the last number of each
+//! log.
 
 use super::merge::{is_too_far_ahead, rejection_reason};
 use super::{Delta, Output, Store, disk_record_key};

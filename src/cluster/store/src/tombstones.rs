@@ -6,8 +6,8 @@
 //! disks that are restored from a snapshot, because such a node has acknowledged a tombstone that
 //! it no longer has.
 //!
-//! Each node deletes its settled tombstones by itself. A tombstone has a number in a *log*, the
-//! writes of one run of an agent. A member has it once it has acknowledged that log up to there.
+//! Each node deletes its settled tombstones by itself. A member has a tombstone once it has
+//! acknowledged the tombstone's log up to its number.
 
 use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;

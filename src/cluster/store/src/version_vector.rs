@@ -1,8 +1,6 @@
 //! The local version vector and its hashes.
 //!
-//! A *log* is the numbered writes of one run of an agent. The *version vector* has, for each log,
-//! the number up to which this node lacks no record. A log is *emptied*, and leaves the vector,
-//! when none of its records is the current version of a key.
+//! A log leaves the vector when it is emptied.
 //!
 //! The hashes let two nodes find their differences without sending the whole vector. The hash of
 //! the whole vector is updated incrementally. The hashes of buckets of logs are computed on demand.

@@ -1,13 +1,9 @@
 //! Adoption of existing containers after an agent restart.
 //!
-//! A *generation* is one run of the agent, and an *attempt* is one run of a task's container. A
-//! *permit* is the leader's time-limited permission, which a task with `--stop-after-disconnect`
-//! needs to run.
-//!
-//! A task's first step is derived from its stored status and from the engine's *listing* of its
-//! containers. A running container is adopted. A task that should be running but has no running
-//! container has failed. The stored status can lag behind the containers, if the agent died between
-//! an operation and storing its result. It is never ahead of them for long.
+//! A task's first step is derived from its stored status and from the listing. A running container
+//! is adopted. A task that should be running but has no running container has failed. The stored
+//! status can lag behind the containers, if the agent died between an operation and storing its
+//! result. It is never ahead of them for long.
 
 use crate::TaskContext;
 use crate::attempt::Origin;

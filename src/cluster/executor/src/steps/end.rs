@@ -1,8 +1,8 @@
-//! The end of an *attempt*, which is one run of a task's container, and the cleanup after it.
+//! The end of an attempt, and the cleanup after it.
 //!
 //! An attempt ends when its container exits, fails, or is *rejected* because it cannot be started.
-//! An *outage* is a period in which the engine or the agent was not running. An exit during one is
-//! reported with a special error, so that it does not count against an update.
+//! An exit during an outage is reported with a special error, so that it does not count against an
+//! update.
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};

@@ -1,8 +1,6 @@
 //! The restart of a task whose attempt has ended. [`crate::restart`] has the policy.
 //!
-//! An *attempt* is one run of a task, with its own container. It is *interrupted* if it ends
-//! because the engine or the agent was down (an *outage*), or because its permit from the leader
-//! has expired (*fencing*). A *listing* is the engine's report of its containers.
+//! An attempt is *interrupted* if it ends because of an outage or of fencing.
 
 use crate::attempt::{AttemptState, ImageState, Interruption};
 use crate::restart::{AttemptOutcome, RestartDecision};

@@ -1,5 +1,4 @@
-//! Preparation of an *attempt*, which is one run of a task: pulling the image and creating the
-//! container.
+//! Preparation of an attempt: pulling the image and creating the container.
 //!
 //! A prepared task waits for the desired state `Running`. A new task can therefore be prepared
 //! while the task that it replaces still serves.

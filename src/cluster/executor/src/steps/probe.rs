@@ -1,7 +1,6 @@
 //! Probes of a container's ports, while it starts and while it serves.
 //!
-//! A *probe* tests which ports accept connections. [`crate::readiness`] selects the ports. The
-//! task's status lists the results:
+//! [`crate::readiness`] selects the ports. The task's status lists the results:
 //!
 //! - `open_ports`: the open ports of a task without a health check. `None` if it has one.
 //! - `open_route_targets`: the open ports of a task with a health check.

@@ -1,9 +1,8 @@
 //! The start of a container that has been created, once nothing holds it back. `startup` has the
 //! next step.
 //!
-//! The start waits for the removal of the task's earlier containers, for its volumes, and for the
-//! *predecessor* (the task that it replaces) to stop. A task with `--stop-after-disconnect` also
-//! needs a time-limited *permit* from the leader.
+//! The start waits for the removal of the task's earlier containers, for its volumes, and for its
+//! predecessor to stop. An at-most-once task also needs a [permit](crate::fencing).
 
 mod startup;
 

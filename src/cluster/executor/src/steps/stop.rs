@@ -1,12 +1,10 @@
 //! Graceful shutdown of a task.
 //!
-//! The order is: *deregister* the task, so that no node routes new connections to it; *drain*,
-//! which waits for its open connections; then send SIGTERM. Each wait has a timeout. A container
-//! that never started is only removed.
+//! The order is: deregister the task, drain it, then send SIGTERM. Each wait has a timeout. A
+//! container that never started is only removed.
 //!
 //! An *eviction* stops a task without a change of its desired state: either the leader has marked
-//! the task as evicted, or the machine is shutting down. An *attempt* is one run of the task's
-//! container.
+//! the task as evicted, or the machine is shutting down.
 
 use crate::op_tracker::OpKind;
 use crate::state_machine::{Flow, Step, TaskMachine};

@@ -1,9 +1,8 @@
 //! Paxos phase 1: a candidate collects promises for its ballot from a majority of the voters.
 //!
-//! A *ballot* is a round number and the candidate's id. A voter that *promises* it accepts no lower
-//! one. A voter refuses if it has promised a higher ballot, or while it has a *grant* (a
-//! time-limited vote for the lease) to another node. In the first case the candidate needs a new
-//! ballot, and in the second it waits. With a majority, it starts phase 2 and proposes itself.
+//! A voter refuses if it has promised a higher ballot, or while it has a grant to another node. In
+//! the first case the candidate needs a new ballot, and in the second it waits. With a majority, it
+//! starts phase 2 and proposes itself.
 //!
 //! The candidate requests its own promise last, so that a partitioned voter does not promise
 //! ballots that would make it refuse the real leader later.

@@ -1,11 +1,6 @@
 //! Paxos phase 2: the proposals with which a node acquires and renews the lease.
 //!
-//! The voters have promised to accept no *ballot* (round number and node id) below this node's.
-//! Each voter that accepts a proposal gives a time-limited *grant*, and the grants of a majority
-//! are the lease.
-//!
-//! A proposal also carries the voter set, which is *committed* once a majority of that set has
-//! accepted it. *Spares*, the nodes that could become voters, receive proposals as a test.
+//! A proposal also carries the voter set. Spares receive proposals as a trial.
 
 use super::Role;
 use crate::{Lease, Output};

@@ -1,11 +1,10 @@
-//! The time of this node's next *campaign*, its attempt to become the leader.
+//! The time of this node's next campaign.
 //!
-//! A voter first waits for the end of its *grant*, its time-limited vote for another node's lease.
-//! The voters then take turns, so that they rarely compete. A node waits longer if it has resigned,
-//! is handing over to a successor, or has a log that is behind.
+//! A voter first waits for the end of its grant to another node. The voters then take turns, so
+//! that they rarely compete. A node waits longer if it has resigned, is handing over to a
+//! successor, or has a log that is behind.
 //!
-//! A restarted voter does not campaign while it is *recovering*: querying the other voters for
-//! promises that its disk may have lost.
+//! A restarted voter does not campaign during its [recovery](crate::recovery).
 
 use super::Role;
 use crate::Lease;

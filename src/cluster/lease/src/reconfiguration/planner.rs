@@ -4,9 +4,7 @@
 //!
 //! - A node is *responsive* if it has recently accepted a proposal, and *silent* otherwise.
 //! - A voter is *dead* once it has been both down and silent for a while.
-//! - A *spare* is a live node that could become a voter. It is *verified* once it has accepted a
-//!   *trial*, a proposal whose acceptance does not count as a vote.
-//! - A *retiring* node must leave the set, because an operator is removing or demoting it.
+//! - A spare is *verified* once it has accepted a trial.
 
 use super::{Retirement, Step};
 use crate::ReconfigTimeouts;

@@ -1,8 +1,8 @@
 //! The evaluation of a recovery's responses, and the schedule of its queries.
 //!
-//! In a *recovery*, a restarted voter queries the others for the promises and log entries that its
-//! disk may have lost. It ends when all of them have responded, or enough that are not recovering
-//! themselves. As a *fallback*, the voter trusts its disk some time after a majority has responded.
+//! A [recovery](crate::recovery) ends when all other voters have responded, or enough that are not
+//! recovering themselves. As a *fallback*, the voter trusts its disk some time after a majority has
+//! responded.
 
 use super::{MAX_SMALL_SET, Recovery, required_responses};
 use crate::DurableState;

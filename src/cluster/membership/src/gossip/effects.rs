@@ -1,8 +1,7 @@
-//! Calls to foca, the SWIM library, and their effects on the member table and the caller.
+//! Calls to foca, and their effects on the member table and the caller.
 //!
-//! A *dependent* is a worker node to which this node forwards the changes of its table. To *rejoin*
-//! is to restart the protocol under a higher generation number, which overrides all earlier reports
-//! about this node.
+//! This node forwards the changes of its table to its [dependents](crate::workers). A rejoin
+//! overrides all earlier reports about this node.
 
 use crate::foca_adapter::FocaEffects;
 use crate::identity::{Identity, Member as FocaMember};

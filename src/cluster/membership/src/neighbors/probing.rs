@@ -1,7 +1,7 @@
-//! Probes of the neighbors, the members that this node monitors, and their answers.
+//! Probes of the neighbors, and their answers.
 //!
-//! A *ping* only shows that a member is reachable. A *probe* is a ping with a timestamp, so its
-//! answer also yields a round-trip time.
+//! A *ping* only shows that a member is reachable. A probe also has a timestamp, so its answer also
+//! yields a round-trip time.
 
 use crate::identity::{self, Identity};
 use crate::timers::TimerEvent;

@@ -1,11 +1,10 @@
 //! The merge of another node's member entries into this node's table.
 //!
-//! An *entry* is one member's id, address, state and *generation*, a number that the member
-//! increases when it restarts or *rejoins* (restarts only this protocol). The merge has four steps:
+//! The merge has four steps:
 //!
 //! 1. If the sender is a worker, which is not trusted, keep only its own entry.
 //! 2. Handle the entries about this node, which may have to rejoin or refute a suspicion.
-//! 3. Pass the other new entries to foca, the library that implements SWIM.
+//! 3. Pass the other new entries to foca.
 //! 4. Verify the entries that list a live member as down, instead of applying them.
 
 use crate::identity::{self, Member as FocaMember};

@@ -1,9 +1,9 @@
 //! Announcements: packets that introduce this node to a member with which it has no contact.
 //!
-//! They go periodically to the members that are down or away (temporarily absent), and on request
-//! to an address that an operator has given. Two kinds of members are preferred: full nodes,
-//! because a worker's table is not trusted, and members that are *presumed alive*, because they
-//! were alive before this node restarted or lost contact.
+//! They go periodically to the members that are down or away, and on request to an address that an
+//! operator has given. Two kinds of members are preferred: full nodes, because a worker's table is
+//! not trusted, and members that are presumed alive, because they were alive before this node
+//! restarted or lost contact.
 
 use super::{ANNOUNCE_PERIOD, ANNOUNCE_PERIOD_ALONE, jittered};
 use crate::identity::Identity;

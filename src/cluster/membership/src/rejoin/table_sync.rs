@@ -1,8 +1,8 @@
 //! Synchronization of the member table with other nodes.
 //!
-//! In a periodic *push-pull*, this node and a neighbor compare their tables and exchange the
-//! entries that differ. The same timer takes over stale suspicions and pings unresponsive members.
-//! A member that has just become alive receives the whole table instead.
+//! A timer starts the periodic [push-pull](crate::push_pull) with a neighbor. The same timer takes
+//! over stale suspicions and pings unresponsive members. A member that has just become alive
+//! receives the whole table instead.
 
 use super::{PUSH_PULL_PERIOD, PUSH_PULL_PERIOD_IDLE, PUSH_PULL_PERIOD_STARTUP, jittered};
 use crate::{Membership, Reply};

@@ -4,10 +4,10 @@
 //!
 //! - It has sent a message since the suspicion began.
 //! - Load has extended the timeout.
-//! - This node is *isolated*: it receives no messages at all, and may be partitioned itself. If
-//!   that lasts, it marks all members as down together and rejoins.
-//! - There is no *reference round trip* yet: no member has answered a probe that was sent during
-//!   the suspicion. The suspect's answer could then still be waiting in a queue.
+//! - This node is isolated, and may be partitioned itself. If that lasts, it marks all members as
+//!   down together and rejoins.
+//! - There is no [reference round trip](crate::suspicion) yet. The suspect's answer could then
+//!   still be waiting in a queue.
 
 use crate::identity;
 use crate::timers::TimerEvent;

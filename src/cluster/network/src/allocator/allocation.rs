@@ -1,9 +1,7 @@
 //! The second half of an allocator run: it hands out the missing virtual IPs, task addresses and
 //! blocks, and records shortages.
 //!
-//! A *virtual IP* is a service's stable address on one network. A *block* is a part of a subnet
-//! that one node may use without the leader. A network has a *shortage* while a task waits for an
-//! address on it. The *ingress* network is the built-in one that carries published ports.
+//! A network has a *shortage* while a task waits for an address on it.
 
 use super::pool::AddressPool;
 use super::{AllocatorInput, AllocatorRun, PlannedTask, shortage_reason};

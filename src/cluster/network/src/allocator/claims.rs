@@ -3,8 +3,8 @@
 //!
 //! Two records can have the same address after a change of the leader. The first claim wins, so the
 //! order sets the precedence: nodes' address blocks, services' virtual IPs, tasks, and then
-//! standalone containers. A virtual IP or block that loses is allocated again. A *live* task (one
-//! that should run) is replaced if it loses, unless the address is on the ingress network.
+//! standalone containers. A virtual IP or block that loses is allocated again. A live task is
+//! replaced if it loses, unless the address is on the ingress network.
 
 use super::{AllocatorInput, AllocatorRun, PlannedTask, ServiceNeeds};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};

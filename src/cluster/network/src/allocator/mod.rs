@@ -1,8 +1,5 @@
 //! The leader's allocation of subnets, virtual IPs, address blocks and task addresses.
 //!
-//! A *virtual IP* is a service's stable address on one network. A *block* is a part of a subnet
-//! that one node may use without the leader, for example for containers that are not tasks.
-//!
 //! In each *plan*, which is one round of the leader's decisions, the allocator runs after the
 //! orchestrator and completes its task assignments. A task thus gets its node and its addresses in
 //! one write. If a network has no free address, the task stays pending with that reason.

@@ -1,13 +1,10 @@
 //! The addresses of one subnet, and which of them are in use.
 //!
-//! A *block* is a range that one node may use without the leader, mostly for *standalone*
-//! containers, which are not tasks. Blocks are allocated downwards in the upper half of the range.
+//! Blocks are allocated downwards in the upper half of the range.
 //!
 //! The search for a single address continues where the previous one ended, at the *cursor*. A freed
 //! address is thus reused as late as possible: another node may still have a stale route or
 //! connection to it.
-//!
-//! To *claim* an address is to mark it as used because a record already has it.
 
 use ipnet::Ipv4Net;
 use peer_model::networks::Subnet;

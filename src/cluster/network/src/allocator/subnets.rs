@@ -7,8 +7,7 @@
 //! A route never moves an allocated subnet. The new subnet could hide machines that the nodes reach
 //! through their default routes, and one node's route would cut them off from all nodes.
 //!
-//! The *address pools* are the cluster's configured ranges, from which subnets are taken. The
-//! *ingress network* is the built-in one that carries published ports between nodes.
+//! The *address pools* are the cluster's configured ranges, from which subnets are taken.
 //!
 //! Existing networks keep their subnets first. The ingress network comes next, because it can move,
 //! and then the networks without a subnet.

@@ -3,9 +3,8 @@
 //! It lets a run visit only the changed tasks and services. That is not enough on a *constrained*
 //! network, where one change can affect other records, so a run also notes the networks it touches.
 //!
-//! A task is *live* if it should run. A *block* is a part of a subnet that one node may use without
-//! the leader. A *fixed* address is a virtual IP that a service requests. It must be one that the
-//! network *reserves*, which excludes it from ordinary allocation.
+//! A *fixed* address is a virtual IP that a service requests. It must be one that the network
+//! *reserves*, which excludes it from ordinary allocation.
 
 use super::pool::AddressPool;
 use super::{AllocatorInput, Changes, PlannedTask, ServiceNeeds, SubnetPlan, Writes, writes_for};

@@ -1,15 +1,14 @@
 //! The backends of one virtual IP: the replicas that receive its connections.
 //!
-//! They are the ready replicas on the nodes with the best *liveness* (alive, suspect, away or down,
-//! in that order). Doubt about a node therefore never leaves a virtual IP without backends. While
-//! no replica is ready, those that wait for their ports to open are the backends, so that a closed
-//! port does not block the open ones.
+//! They are the ready replicas on the nodes with the best liveness. Doubt about a node therefore
+//! never leaves a virtual IP without backends. While no replica is ready, those that wait for their
+//! ports to open are the backends, so that a closed port does not block the open ones.
 //!
-//! In a canary release, the *canary* group runs the new revision and gets a percentage of the
-//! connections (the *split*). The *stable* group gets the rest. Each group selects its backends
-//! separately, but a canary replica must be ready. The canary group is not used while its nodes are
-//! less healthy than the stable group's. The reverse does not hold, so doubt never increases the
-//! canary's share. Published ports follow the same rules.
+//! In a canary release, the split gives the canary group a percentage of the connections. The
+//! stable group gets the rest. Each group selects its backends separately, but a canary replica
+//! must be ready. The canary group is not used while its nodes are less healthy than the stable
+//! group's. The reverse does not hold, so doubt never increases the canary's share. Published ports
+//! follow the same rules.
 
 use super::ranked_set::RankedSet;
 use crate::table::Split;

@@ -1,10 +1,7 @@
 //! The addresses and names that one service, task or node contributes to the table.
 //!
-//! Each entry is only a *claim*, because several contributors may have the same address or name. It
-//! has a *rank*, and `merge` puts the claim with the lowest rank into the table.
-//!
-//! The *ingress* network is the built-in one that carries published ports. A *block* is a part of a
-//! subnet that one node may use without the leader. A *standalone* container is not a task.
+//! Each entry is only a [claim](crate::builder), because several contributors may have the same
+//! address or name. `merge` puts the claim with the lowest rank into the table.
 
 use super::names::NameRank;
 use super::replicas::{Readiness, Replica, Seniority};

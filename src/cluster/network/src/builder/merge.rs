@@ -1,9 +1,8 @@
 //! The merge of the entries of all services, tasks and nodes into the network table.
 //!
-//! Each of these *contributors* has *claims*: its entries for addresses and names. If several claim
-//! one key, the table gets the claim with the lowest *rank*. `replace` stores a contributor's
-//! claims and marks the changed keys as *dirty*, and `merge_claims` later updates the table for
-//! those keys.
+//! If several [contributors](crate::builder) claim one key, the table gets the claim with the
+//! lowest rank. `replace` stores a contributor's claims and marks the changed keys as dirty, and
+//! `merge_claims` later updates the table for those keys.
 
 use super::{AddressClaim, Contribution, Contributor, Entries, TableBuilder};
 use crate::table::{Address, Change, Target};

@@ -1,7 +1,7 @@
 //! The claims for DNS names. Several services, tasks and containers can claim one name.
 //!
-//! A *claim* states that a name exists, and usually gives it one address. The *winners* of a name
-//! are the addresses of its claims with the lowest [`NameRank`].
+//! A claim states that a name exists, and usually gives it one address. The *winners* of a name are
+//! the addresses of its claims with the lowest [`NameRank`].
 
 use super::ranked_set::RankedSet;
 use crate::table::{Change, Name, NetworkTable};

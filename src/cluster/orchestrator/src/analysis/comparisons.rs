@@ -1,8 +1,7 @@
-//! The ways in which a *canary*, a new revision that gets a share of the traffic, can be worse than
-//! the stable revision.
+//! The ways in which a canary can be worse than the stable revision.
 //!
-//! Each is a [`Test`]. It computes a z-score, which is the evidence in standard deviations, and a
-//! sentence that describes its result. A *trial* is a request or a connection.
+//! Each is a [`Test`]. It computes a z-score, and a sentence that describes its result. A *trial*
+//! is a request or a connection.
 
 use super::statistics::{Proportion, median_test, proportion_test, tail_test};
 use super::{MIN_LATENCY_REQUESTS, SIGNIFICANT};

@@ -1,8 +1,8 @@
 //! Canary analysis: decides from counts of traffic whether a new revision is worse than the stable
 //! one.
 //!
-//! The new revision (the *canary*) runs beside the stable one. Each *step* of the release sends it
-//! a given share of the traffic. A test's *z-score* measures the evidence that the canary is worse,
+//! The new revision (the *canary*) runs beside the stable one. Each step of the release sends it a
+//! given share of the traffic. A test's *z-score* measures the evidence that the canary is worse,
 //! in standard deviations. The test is *significant* if that score is high enough.
 //!
 //! The leader calls [`StepAnalysis::assess`] once per second. Each call tests the whole step, and

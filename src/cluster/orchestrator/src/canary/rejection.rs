@@ -1,7 +1,4 @@
 //! The rejection of a canary release: the reasons to roll it back, and the request to do so.
-//!
-//! During a release, *canary* tasks run the new revision and get a share of the traffic. *Stable*
-//! tasks keep running the old one. A task is *serving* if it is running and its node is not down.
 
 use crate::ServiceReconciler;
 use crate::progress::shorten_error;

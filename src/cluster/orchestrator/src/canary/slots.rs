@@ -1,12 +1,9 @@
 //! The slots of a canary release: how many a step needs, their numbers, and when they are freed.
 //!
-//! A *slot* is one replica's position in a service. *Canary* slots run the new revision, in
-//! addition to the *stable* slots, which keep the old one. The *record* is the list of canary slots
-//! that the rollout stores, [`Canary::slots`]. A task is *live* until the leader decides to stop
-//! it.
+//! The *record* is the list of canary slots that the rollout stores, [`Canary::slots`].
 //!
-//! This reconciliation changes a copy of the record. The *stored* record is the one from before.
-//! A release is *active* during its steps, and *in progress* as long as it is active or has slots.
+//! This reconciliation changes a copy of the record. The *stored* record is the one from before. A
+//! release is *in progress* as long as it is [active](crate::canary) or has slots.
 //!
 //! [`Canary::slots`]: peer_model::canary::Canary::slots
 

@@ -1,9 +1,8 @@
 //! The steps of a canary release, up to its promotion.
 //!
-//! The *canary slots* are additional replicas that run the new revision. A step first waits until
-//! they are running, and then sends them its *share* of the traffic. It ends after its duration, or
-//! on an operator's request. After the last step the release is *promoted*: a rolling update
-//! replaces the remaining old tasks.
+//! A step first waits until the [canary slots](crate::canary) are running, and then sends them its
+//! *share* of the traffic. It ends after its duration, or on an operator's request. After the last
+//! step the release is promoted: a rolling update replaces the remaining old tasks.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;

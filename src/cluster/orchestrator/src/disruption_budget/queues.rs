@@ -1,18 +1,14 @@
 //! The queues in which task replacements wait for the disruption budget, and the start of those
 //! that it allows.
 //!
-//! The *budget* is the number of a service's slots (replica positions) that may be *in transition*
-//! at once. A slot is in transition from the creation of its new task, the *successor*, until that
-//! task has served for the update delay. Two kinds of replacement may exceed the budget:
+//! Two kinds of replacement may exceed the [budget](crate::disruption_budget):
 //!
-//! - A successor that is *prepared in advance* only pulls its image and creates its container,
-//!   while the previous batch is still being replaced.
-//! - A *surge* moves a task by starting its successor first, although the service's updates are
-//!   stop-first. Surges have their own limit.
+//! - A successor that is prepared in advance only pulls its image and creates its container, while
+//!   the previous batch is still being replaced.
+//! - A [surge](crate::replacement_rules::order) counts against its own limit.
 //!
-//! A *stop-first* successor has the desired state `Ready` until the old task has ended. A task is
-//! *serving* if it is running and its node is not down, and *unplaced* if it has no node.
-//! `self.index` keeps each slot's states, as `Mark`s, between reconciliations.
+//! A stop-first successor has the desired state `Ready` until the old task has ended. `self.index`
+//! keeps each slot's states, as `Mark`s, between reconciliations.
 
 use super::ignores_budget;
 use crate::ServiceReconciler;

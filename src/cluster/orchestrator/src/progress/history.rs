@@ -1,8 +1,5 @@
 //! The history of a service's verdicts (converged, failed, rolled back and so on). It keeps at most
 //! one for each revision, which is that revision's *outcome*.
-//!
-//! The *requested* revision is the one that an operator selected last, even if it was then rolled
-//! back automatically.
 
 use crate::ServiceReconciler;
 use peer_model::services::progress::{Outcome, Progress, RolloutVerdict};

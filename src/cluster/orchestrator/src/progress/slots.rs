@@ -1,12 +1,7 @@
-//! The verdict on one slot (replica position) of a service, and the error that explains a failed
-//! one.
+//! The verdict on one slot of a service, and the error that explains a failed one.
 //!
-//! A slot's *current* task is replaced by its *successor*, and is then that task's *predecessor*. A
-//! task is *serving* if it is running and its node is not down. It has *completed* if it exited
-//! with code 0 and its spec allows that. It is *outdated* if it does not match its slot's revision.
-//!
-//! A new task must run for the *monitor period* before its slot is stable. A *rollout* is an update
-//! or a rollback.
+//! A task that a successor replaces is that successor's *predecessor*. A new task must run for the
+//! [monitor period](crate::rollout_status) before its slot is stable.
 
 use super::{SlotVerdict, shorten_error};
 use crate::ServiceReconciler;

@@ -1,8 +1,7 @@
-//! The reasons to give up a successor: a new task that has not yet replaced its slot's current one.
+//! The reasons to give up a successor.
 //!
-//! A task is *serving* if it is running and its node is not down. A successor is *superseded* if
-//! its slot now needs another revision. The *fallback* replaces a failing task stop-first although
-//! its service updates start-first, because no node has room for both tasks.
+//! A successor is *superseded* if its slot now needs another revision. `order` describes the
+//! [fallback](super::order) from start-first to stop-first.
 
 use crate::ServiceReconciler;
 use crate::soft_state::SoftState;

@@ -1,5 +1,4 @@
-//! The update order of a replacement: whether the new task, the *successor*, starts before the old
-//! task stops (start-first) or after it (stop-first).
+//! The update order of a replacement: [start-first or stop-first](crate::rolling_update).
 //!
 //! If a service tolerates one extra replica ([`ServiceSpec::tolerates_extra_replica`]), a drain or
 //! a rebalancing is start-first even though updates are not. This is called a *surge*. It costs no

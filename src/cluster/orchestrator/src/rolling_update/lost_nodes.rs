@@ -1,8 +1,7 @@
-//! The replacement of tasks whose node is lost: down, removed, or without a reachable engine.
+//! The replacement of tasks whose node is lost.
 //!
-//! Such a task is shut down and its slot (its replica position) is filled again, unless the task
-//! could run nowhere else, must not run twice, or waits for a restart of its engine. A task is
-//! *live* until the leader decides to stop it.
+//! Such a task is shut down and its slot is filled again, unless the task could run nowhere else,
+//! must not run twice, or waits for a restart of its engine.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;

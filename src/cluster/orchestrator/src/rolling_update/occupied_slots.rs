@@ -1,10 +1,7 @@
-//! One pass over a service's slots (replica positions). It advances each replacement by one step.
+//! One pass over a service's slots. It advances each replacement by one step.
 //!
-//! A slot's *current* task is replaced by its *successor*. A stop-first successor is only
-//! *prepared* (its container is created) until the old task has stopped. A start-first one runs
-//! beside the old task. A task is *serving* if it is running and its node is not down. The
-//! *disruption budget* is the number of slots that replacements may make unavailable at the same
-//! time.
+//! A stop-first successor is only prepared until the old task has stopped. A start-first one runs
+//! beside the old task.
 
 use crate::ServiceReconciler;
 use crate::disruption_budget::ignores_budget;

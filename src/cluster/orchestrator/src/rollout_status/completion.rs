@@ -1,9 +1,7 @@
-//! The completion of a rollout (an update or a rollback), once it waits for none of its slots.
+//! The completion of a rollout, once it waits for none of its slots.
 //!
-//! A *slot* is one replica's position in a service. Its *current* task is replaced by a
-//! *successor*, which runs the rollout's *target* revision. A task has `in_rollout` set if a
-//! rollout created it. Its failure counts against the rollout until it has run for the *monitor
-//! period*. `probes::hit` only records that a test has reached a rare case.
+//! [`crate::rollout_status`] describes `in_rollout` and the monitor period. `probes::hit` only
+//! records that a test has reached a rare case.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;

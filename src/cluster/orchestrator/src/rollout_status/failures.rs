@@ -1,12 +1,7 @@
 //! The failures of a rollout: which tasks count as failed, and when it pauses or rolls back.
 //!
-//! A rollout is an update or a rollback. It leads `from` the last good revision `to` the *target*.
-//! A task has `in_rollout` set if a rollout created it. Its failure counts against the rollout
-//! until it has run for the *monitor period*.
-//!
-//! A task has *completed* if it exited with code 0 and its spec allows that. A *server* is a task
-//! that has instead kept running for the monitor period. `probes::hit` only records that a test has
-//! reached a rare case.
+//! A *server* is a task that has kept running for the [monitor period](crate::rollout_status)
+//! instead of completing. `probes::hit` only records that a test has reached a rare case.
 
 use super::start_timeout;
 use crate::ServiceReconciler;

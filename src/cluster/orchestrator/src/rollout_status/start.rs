@@ -1,11 +1,7 @@
 //! The start of a rollout: whether a revision needs one, and to which revision it would roll back.
 //!
-//! A rollout is an update or a rollback. It leads `from` the last good revision `to` the service's
-//! current one. A task has `in_rollout` set if a rollout created it. Its failure counts against the
-//! rollout until it has run for the *monitor period*.
-//!
-//! `self.stored_rollout` is the record before this reconciliation, and may belong to an earlier
-//! revision. `self.rollout` is the rollout of the current revision, if it has one yet.
+//! [`crate::rollout_status`] describes `in_rollout` and `self.stored_rollout`. `self.rollout` is
+//! the rollout of the current revision, if it has one yet.
 
 use super::UPDATING;
 use crate::ServiceReconciler;

@@ -1,9 +1,7 @@
 //! The grants of a run of a scheduled job, a pre-start hook or a one-off command.
 //!
-//! A *grant* permits one task to start. It is committed to the command log first, so every later
-//! leader has it. A task gets its grant once it is *prepared*: its container exists. A *slot* is
-//! one replica's position in the job, and a task is *live* until the leader decides to stop it. A
-//! node is *lost* if it is down or removed, or its engine stays unreachable.
+//! A grant permits one task to start. It is committed to the command log first, so every later
+//! leader has it. A task gets its grant once it is prepared.
 
 use super::{GrantState, awaits_placement_record};
 use crate::ServiceReconciler;

@@ -1,8 +1,6 @@
-//! The result of a run that has ended, has timed out or was cancelled. A run is one execution of a
-//! scheduled job, a pre-start hook or a one-off command.
+//! The result of a run that has ended, has timed out or was cancelled.
 //!
-//! A *grant* is the committed permission for one task to start, so only granted tasks can have run.
-//! A node is *lost* if it is down or removed, or its engine stays unreachable.
+//! Only tasks with a [grant](super::grants) can have run.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;

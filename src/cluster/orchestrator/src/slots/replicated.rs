@@ -1,9 +1,4 @@
 //! The desired slots of a replicated service, and the choice of those that a scale-down removes.
-//!
-//! A *slot* is one replica's position in a service, and is *desired* if the service should have it.
-//! *Canary slots* are additional ones for a canary release. A task is *live* until the leader
-//! decides to stop it. It *claims* the volumes that it mounts, and a volume is *bound* to the node
-//! that has its data.
 
 use crate::ServiceReconciler;
 use peer_model::ids::NodeId;

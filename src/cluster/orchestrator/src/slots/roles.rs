@@ -1,8 +1,6 @@
 //! The role of each live task within its slot: current, successor or surplus.
 //!
-//! A *slot* is one replica's position in a service. A task is *live* until the leader decides to
-//! stop it, and *serving* if it is running and its node is not down. A slot usually has one live
-//! task, and two during a replacement.
+//! A slot usually has one live task, and two during a replacement.
 
 use crate::ServiceReconciler;
 use crate::soft_state::SoftState;

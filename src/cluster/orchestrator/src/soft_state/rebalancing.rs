@@ -1,7 +1,6 @@
 //! The timing of automatic rebalancing: its checks, and the pause after each rebalancing.
 //!
-//! The *rebalancing delay* is how long a node must have been ready before tasks are moved to it
-//! automatically. The other times here are derived from it.
+//! The times here are derived from the [rebalancing delay](crate::rebalance).
 
 use super::SoftState;
 use crate::ReconcileInput;

@@ -1,9 +1,8 @@
 //! The leader's timers for each task, which measure how long the task has been in its current
 //! states.
 //!
-//! A task is *stable* once it has run long enough for a rollout (an update or a rollback) to stop
-//! monitoring it. An *attempt* is one run of its container. The timers are only in memory, so they
-//! start again in each *term*, which is one period of leadership.
+//! A task is *stable* once it has run long enough for a rollout to stop monitoring it. The timers
+//! are only in memory, so they start again in each term.
 
 use super::SoftState;
 use crate::{Records, TaskFilter};

@@ -1,17 +1,10 @@
 //! The checks that keep a task from running on a volume that it may not use.
 //!
-//! A *claim* is a task's use of a volume. A *binding* is the record that names the volume's node.
-//! It is *committed* once a majority of the voters has it, and *on hold* while the data is copied.
-//! To *release* a volume is to delete its binding.
+//! A task is stopped if its volume is on hold or bound to another node. A prepared task waits until
+//! its bindings are committed, and until no stopping task uses a volume that it needs to itself.
 //!
-//! A task is stopped if its volume is on hold or bound to another node. A *prepared* task, whose
-//! desired state is `Ready`, waits until its bindings are committed, and until no stopping task
-//! uses a volume that it needs to itself.
-//!
-//! An *exclusive* claim allows no other task of the service to write to the volume at the same
-//! time. A claim *binds* unless the task only reads, or its writes do not matter. A *plan* is one
-//! pass in which the leader computes its changes. It visits only the *due* slots (replica
-//! positions).
+//! The [claim](crate::volumes) of an exclusive writer is itself called exclusive. A claim binds
+//! unless the task only reads, or its writes do not matter. A plan visits only the due slots.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;
@@ -53,7 +46,7 @@ impl ServiceReconciler<'_> {
     /// Returns whether `task`, which is assigned to `node`, may not use a volume there.
     fn is_unusable(&self, claim: &VolumeClaim, task: &Task, node: NodeId) -> bool {
         let Some(binding) = self.binding(&claim.name) else {
-            // The volume was released. A prepared task would wait forever on a drained node,
+            // The volume was unbound. A prepared task would wait forever on a drained node,
             // because `bind_volumes` does not bind the volume to that node again.
             let waits_for_binding = claim.binds() && task.desired == DesiredState::Ready;
             return waits_for_binding && self.is_drained(node);

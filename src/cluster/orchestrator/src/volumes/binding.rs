@@ -1,9 +1,6 @@
-//! Creation and update of *bindings*, the records that name each volume's node. They follow from
-//! the nodes on which the tasks are placed.
+//! Creation and update of bindings. They follow from the nodes on which the tasks are placed.
 //!
-//! A *claim* is a task's use of a volume. A binding is *on hold* while its data is copied. It lists
-//! a service as *separate* if that service has its own data under the same name on another node. To
-//! *release* a volume is to delete its binding.
+//! [`crate::volumes`] describes claims, and [`crate::unbound_data`] separate services.
 
 use super::is_working;
 use crate::ServiceReconciler;
@@ -73,7 +70,7 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether a volume may be bound to the node.
     ///
-    /// An operator releases a volume to get its task off a node that is unavailable or drained, so
+    /// An operator unbinds a volume to get its task off a node that is unavailable or drained, so
     /// such a node gets no new bindings.
     fn accepts_bindings(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(is_working) && !self.is_drained(node)

@@ -1,9 +1,7 @@
 //! The node and the revision that a task's volumes require, and the reasons why it may have to
 //! wait.
 //!
-//! A *claim* is a task's use of a volume, and a *binding* is the record that names the volume's
-//! node. A *hold* on the binding stops the volume's tasks while its data is copied, as in a move. A
-//! *slot* is one replica's position in a service.
+//! A hold on a binding stops the volume's tasks while its data is copied, as in a move.
 
 use super::is_working;
 use crate::ServiceReconciler;

@@ -1,9 +1,6 @@
 //! The backend and the local target that one task contributes to a frontend.
 //!
-//! A *frontend* is a published port, or the destination of HTTP routes. An *endpoint* is a task of
-//! its service, and is a *backend* while it may receive new connections. A *local target* is a port
-//! of a container on this node. Other nodes reach it through the task's address on the *ingress
-//! network*.
+//! Other nodes reach a local target through the task's address on the ingress network.
 
 use super::ingress_claims::ClaimKey;
 use super::layout::RoutedPort;

@@ -1,9 +1,7 @@
-//! The choice of the container behind each address and port on the *ingress network*, which carries
-//! the traffic of published ports between nodes.
+//! The choice of the container behind each address and port on the ingress network.
 //!
-//! Each published port of a local task *claims* the task's ingress address, together with the port
-//! inside the container (its *target*). A *range* is a run of consecutive ports that is routed as a
-//! whole.
+//! A task's *ingress address* is its address on that network. Each published port of a local task
+//! *claims* that address, together with the port's target, so that it leads to the container.
 
 use crate::RouteTable;
 use peer_model::ids::TaskId;

@@ -1,8 +1,4 @@
 //! A service's layout: the set of its frontends, with the settings of each.
-//!
-//! A *frontend* is a published port, or the destination of HTTP routes. A *range* is a run of
-//! consecutive ports that is routed as a whole. A *private* port has the option `listen` or
-//! `allow`. A *preview* port reaches only the tasks of a canary release.
 
 use super::endpoint::LocalTarget;
 use super::port_owners::Publisher;

@@ -1,11 +1,10 @@
 //! The backends of one service, and the choice of those that receive a frontend's traffic.
 //!
-//! A *frontend* is a published port, or the destination of HTTP routes. Its *backends* are the
-//! tasks that are ready for its connections. During a canary release they form two *groups*, stable
-//! and canary, and a *split* gives each its share. A *preview* port reaches only the canary group.
+//! During a canary release, a frontend's backends form two *groups*, stable and canary, and the
+//! split gives each its share.
 //!
-//! The backends are kept in *pools*, one for each frontend, group and node *liveness* (alive,
-//! suspect, away or down, from best to worst). Within a group, only the best pool is used.
+//! The backends are kept in *pools*, one for each frontend, group and node liveness. Within a
+//! group, only the best pool is used.
 
 use super::layout::PortLayout;
 use crate::{Backends, CanaryTraffic, Endpoint, Frontend, RouteTable, Split};

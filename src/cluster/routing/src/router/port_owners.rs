@@ -1,8 +1,6 @@
 //! The assignment of each published port to one service.
 //!
 //! If several services publish a port, the oldest is its *owner*, and the others have a *conflict*.
-//! A service's *layout* is the set of its *frontends*: its published ports, and the destinations of
-//! its HTTP routes. A *range* is a run of consecutive ports that is routed as a whole.
 
 use super::Router;
 use super::layout::PortLayout;

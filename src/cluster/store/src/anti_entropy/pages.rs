@@ -1,7 +1,6 @@
 //! Construction of the pages of a delta, within the size limits of a message.
 //!
-//! A *delta* is the set of records that another node lacks. It is described per *log*, the numbered
-//! writes of one run of an agent: the other node sends the last number that it has of each.
+//! A delta is described per log: the other node sends the last number that it has of each.
 //! [`crate::delta`] receives the pages.
 
 use crate::Store;

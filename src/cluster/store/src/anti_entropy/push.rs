@@ -1,10 +1,9 @@
 //! The receipt of pushes: new records that another node sends without a request.
 //!
-//! Each run of an agent numbers its writes in its own *log*. This node's *version* of a log is the
-//! number up to which it lacks no record. A pushed record is merged only if it has the next number,
-//! because the store could not pass on a record beyond its version.
+//! A pushed record is merged only if it has the next number of its log, because the store could not
+//! pass on a record beyond its version of that log.
 //!
-//! A record that follows a *gap* waits briefly in `early_records`. If the gap stays open, the
+//! A record that follows a [gap](crate::early_records) waits briefly. If the gap stays open, the
 //! record is dropped, and this node requests everything that it lacks from the sender.
 
 use crate::Store;

@@ -1,8 +1,8 @@
 //! Buffering of a delta's pages until the last one has arrived.
 //!
-//! A *delta* has the records that this node lacks. For each log of numbered writes, a page covers
-//! the numbers after its `base`, up to `up_to`. A page cannot be merged alone, because it may omit
-//! a record whose newer version is on a later page. The store buffers one delta at a time.
+//! For each log, a page covers the numbers after its `base`, up to `up_to`. A page cannot be merged
+//! alone, because it may omit a record whose newer version is on a later page. The store buffers
+//! one delta at a time.
 
 use super::Delta;
 use crate::Store;

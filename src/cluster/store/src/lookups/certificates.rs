@@ -1,6 +1,4 @@
 //! Lookups of the certificates for routes, and of the ACME accounts and orders that obtain them.
-//!
-//! A *route* sends the HTTP requests for a host and a path to a service.
 
 use crate::Store;
 use crate::records::KeyKind;

@@ -1,8 +1,8 @@
 //! Lookups of nodes.
 //!
-//! Three records describe a node. Its *admission* makes it a member, and has its role and its first
-//! keys. Its *spec* has the settings of operators, such as labels. Its *description* has the facts
-//! that the node reports about itself, such as its hostname.
+//! Three records describe a node. Its admission has its role and its first keys. Its *spec* has the
+//! settings of operators, such as labels. Its *description* has the facts that the node reports
+//! about itself, such as its hostname.
 
 use crate::Store;
 use peer_model::ids::{NodeId, TokenId};

@@ -1,9 +1,8 @@
 //! Lookups of services, and of their revisions, rollouts, job runs and canary releases.
 //!
-//! A *revision* is one immutable version of a service's spec, and a *rollout* replaces the tasks
-//! with those of another revision. A *migrated* service is stored in an earlier format, and lookups
-//! return its [converted form](MigratedService). A *hook* is a job that must succeed before the
-//! tasks of a revision start.
+//! A *migrated* service is stored in an earlier format, and lookups return its
+//! [converted form](MigratedService). A *hook* is a job that must succeed before the tasks of a
+//! revision start.
 //!
 //! An *owned* job is an internal service that runs a hook or a command for another service, its
 //! *owner*.

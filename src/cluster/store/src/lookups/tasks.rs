@@ -1,7 +1,6 @@
 //! Lookups of tasks and their statuses.
 //!
-//! A *task* assigns one *slot* (a replica's position in a service) to a node. Its *status* is a
-//! separate record, which that node writes.
+//! A task's *status* is a separate record, which the task's node writes.
 
 use crate::Store;
 use crate::records::KeyKind;

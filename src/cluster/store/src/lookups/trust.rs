@@ -1,7 +1,6 @@
 //! Lookups of the records that grant access: admissions, join tokens, cluster keys and API clients.
 //!
-//! An *admission* makes a node a member. A *cluster key* encrypts secrets, and a *key grant* is a
-//! copy of such a key, encrypted for one node.
+//! A *key grant* is a copy of a cluster key, encrypted for one node.
 
 use crate::Store;
 use crate::records::KeyKind;

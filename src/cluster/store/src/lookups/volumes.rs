@@ -1,7 +1,6 @@
 //! Lookups of the bindings of volumes, and of the repositories and states of backups.
 //!
-//! A *binding* records which node has a volume's data. A *repository* stores backups, and a
-//! *target* is what is backed up.
+//! A *repository* stores backups, and a *target* is what is backed up.
 
 use crate::Store;
 use crate::records::KeyKind;

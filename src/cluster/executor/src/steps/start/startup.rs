@@ -2,13 +2,13 @@
 //!
 //! It has these stages:
 //!
-//! 1. A *listing*, the engine's report of its containers, must show the container as running.
+//! 1. A listing must show the container as running.
 //! 2. Its health check must pass, if it has one.
 //! 3. With a published UDP port, this node must forward to it (see `route_wait`).
 //!
 //! A healthy container then goes to the step `Serve`. One without a health check goes to `Probe`,
-//! which waits for its ports. This run of the task (the *attempt*) fails if the container exits,
-//! turns unhealthy, or misses the deadline of stage 1 or 2.
+//! which waits for its ports. The attempt fails if the container exits, turns unhealthy, or misses
+//! the deadline of stage 1 or 2.
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};

@@ -1,8 +1,7 @@
 //! One service's replicas on one network, and the DNS names that list them, such as `tasks.web`.
 //!
-//! A replica is *starting* until it is ready. It is a *first replica* if it belongs to the
-//! service's initial start, and not to an update or a scale-up. The *winners* of a `RankedSet` are
-//! its values with the lowest rank, or all values if the rank is `()`.
+//! The [parent module](super) defines starting and first replicas. The *winners* of a `RankedSet`
+//! are its values with the lowest rank, or all values if the rank is `()`.
 
 use crate::builder::backends::Backends;
 use crate::builder::names::{NameClaims, NameRank};
