@@ -16,36 +16,28 @@
 //!
 //! # Terms
 //!
+//! The glossary in `ARCHITECTURE.md` defines the common terms. This crate also uses these:
+//!
 //! - The *driver* runs the core and carries out its effects. It is the agent or the simulator.
-//! - A *generation* is one run of the agent.
-//! - A *record* is one replicated key and value. Its *stamp* (term, hybrid time, author) orders its
-//!   versions, and a *tombstone* marks its key as deleted. In the submodules' methods named
-//!   `record_changed`, the word is this noun. In other names, such as `record_activity`, it is the
-//!   verb.
-//! - The *leader* holds the *lease*, which a majority of the *voters* grants. It writes its
-//!   decisions under its *term*, the ballot that elected it. A write that needs no leader uses
-//!   `Term::ZERO`.
+//! - The *data plane* is the part of the agent that forwards traffic: the routing mesh for
+//!   published ports and HTTP routes, and the router for cluster networks.
+//! - A record's *stamp* (term, hybrid time, author) orders its versions. A write that needs no
+//!   leader uses `Term::ZERO`.
+//! - In the submodules' methods named `record_changed`, "record" is the noun. In other names, such
+//!   as `record_activity`, it is the verb.
+//! - A node sends its new records at once in a *push*, which may be lost.
+//! - A node's *description* is the record with the facts and problems that it reports about itself.
 //! - A leader has *caught up* once it has read all records of a majority of the voters.
-//! - A *command* is an operator's request that changes the cluster. The leader decides it, and
-//!   appends the result to the *command log* as one *entry*. That entry is *committed* once a
-//!   majority of the voters has it on disk, and every node then *applies* it. The records that
-//!   change in this way are *ordered*.
-//! - An *at-most-once* task runs only while its node has a *run permit* for it, which the leader
-//!   grants for a limited time.
-//! - A *provisional replica* is a task that a node starts for itself while there is no leader. The
-//!   next leader adopts or stops it.
-//! - *Anti-entropy* is the periodic comparison of two nodes' records. It repairs lost *pushes*,
-//!   with which a node sends its new records at once.
-//! - To *deregister* a task is to remove it from the routes of every node. It then *drains*: it
-//!   finishes its open connections before it is stopped.
-//! - A *revision* is one immutable version of a service's spec. The *current* revision is the one
-//!   that the service should run.
+//! - Every node *applies* an entry once that entry is committed.
+//! - An *at-most-once* task runs only while its node has a run permit for it.
 //! - A task is *live* if its desired state is `Ready` or `Running`.
-//! - In the submodules, `is_injected(Bug::..)` enables a known bug, to check that the simulator
-//!   detects it. It is false in production.
-//! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
+//! - A deregistered task *drains*: it finishes its open connections before it is stopped.
+//! - A service's *current* revision is the one that it should run.
+//! - A *pre-start hook*, or *hook*, is a job that must succeed before a revision's tasks start.
+//! - An *instant* is a time at which a schedule starts a run or a backup.
+//! - To *open* a sealed value is to decrypt it.
+//! - In the submodules, `is_injected(Bug::..)` enables an injected bug. It is false in production.
 //! - R1 to R10, which the submodules cite, are the lease rules in `docs/internals/consensus.md`.
-//!   The glossary in `ARCHITECTURE.md` defines the other terms.
 //!
 //! # Layers
 //!

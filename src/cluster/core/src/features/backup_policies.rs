@@ -1,10 +1,6 @@
 //! The backups that the labels of the services and the settings of the repositories define.
 //!
-//! # Terms
-//!
-//! - A service's *policy* is what its `peer.backup` labels specify.
-//! - A *slot* is one replica's position in a service.
-//! - A volume is *bound* to the node that has its data.
+//! A service's *policy* is what its `peer.backup` labels specify.
 
 mod dumps;
 pub(crate) mod labels;

@@ -4,8 +4,8 @@
 //! stay bound to the nodes of the old cluster, so their tasks wait until an operator has provided
 //! the data.
 //!
-//! A [`Backup`] holds plaintext, because the restored cluster has a new cluster key. To *open* a
-//! value is to decrypt it with the current key. The caller must encrypt the backup.
+//! A [`Backup`] holds plaintext, because the restored cluster has a new cluster key. The caller
+//! must encrypt the backup.
 
 mod nodes;
 mod restore;

@@ -1,14 +1,12 @@
 //! The queue of requests that wait on this node for a quorum.
 //!
 //! A client can permit that its request is stored instead of being refused. A queued request has no
-//! effect until it is *replayed*: once a *barrier* has shown that there is a leader with a quorum,
+//! effect until it is *replayed*: once a barrier has shown that there is a leader with a quorum,
 //! this node sends the oldest request as an ordinary command, with its original id and version. It
 //! then keeps the outcome for the client.
 //!
 //! A request *is open* until it has an outcome. That is unrelated to the keyring's `open`, which
-//! decrypts a *sealed* value.
-//!
-//! A *fingerprint* shows whether a retry with the same id is really the same request.
+//! decrypts a sealed value.
 //!
 //! # Invariants
 //!

@@ -1,9 +1,8 @@
-//! Confirmation, after the agent has started, that this node's volume bindings are current. A
-//! *binding* is the record of which node has a volume's data. Tasks on such volumes wait for this
-//! check.
+//! Confirmation, after the agent has started, that this node's volume bindings are current. Tasks
+//! on bound volumes wait for this check.
 //!
 //! The machine may have been restored from a snapshot that predates the move of a volume. Another
-//! node's records prove nothing, because that node may have missed the move too. A *barrier* of the
+//! node's records prove nothing, because that node may have missed the move too. A barrier of the
 //! command log does: it needs a quorum, and when it passes, this node has applied every committed
 //! change.
 //!

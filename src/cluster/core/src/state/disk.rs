@@ -3,9 +3,7 @@
 //! The store owns all keys that start with `r` or `n`, the command log those that start with `L`,
 //! and the queue those that start with `q`. No key here may start with one of these letters.
 //!
-//! The *store* holds the replicated records. The values here belong to this node alone. A
-//! *generation* is one run of the agent, and a *run permit* is the leader's time-limited permission
-//! to run a task with `--stop-after-disconnect`.
+//! The *store* holds the replicated records. The values here belong to this node alone.
 
 use peer_model::wire::codec;
 use serde::Serialize;

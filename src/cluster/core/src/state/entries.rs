@@ -1,7 +1,7 @@
 //! The contents of the command log: how records become its opaque bytes.
 //!
-//! An entry's *changes* are a list of records with one *stamp*: the term, version and author of the
-//! write. A record without a value deletes its key. A page of a snapshot is a list of records too.
+//! An entry's *changes* are a list of records with one stamp. A record without a value deletes its
+//! key. A page of a snapshot is a list of records too.
 
 mod replies;
 

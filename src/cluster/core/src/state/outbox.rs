@@ -4,9 +4,7 @@
 //! that write is durable. A promise, acknowledgement or version vector therefore never reports
 //! state that a power failure could undo, and the rest of the core need not track this.
 //!
-//! The *driver* is the agent or the simulator, which carries out the effects. A *promise* is a vote
-//! in the election of a leader. A *renewal* is a message that extends the leader's lease, or the
-//! response to one.
+//! A *renewal* is a message that extends the leader's lease, or the response to one.
 //!
 //! # Invariants
 //!

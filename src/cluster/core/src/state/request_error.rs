@@ -2,10 +2,6 @@
 //!
 //! Most modules return these types, so this module imports only the ticket from this crate.
 //!
-//! The [crate's documentation](crate#terms) defines the terms, such as *full node*, *worker* and
-//! *voter*. In short, a full node has all rights, and a majority of the voters grants the *lease*
-//! that makes one node the leader.
-//!
 //! An *object* is any resource of the API, except in variants with an `ObjectKind`, where it is a
 //! secret or config.
 

@@ -1,8 +1,7 @@
 //! Startup of the core, either from persisted state or as a new node.
 //!
-//! A *generation* is one run of the agent. A new node either joins a cluster, or creates one as its
-//! *founder*. The lease state holds the node's *promises*: its votes in elections, which it must
-//! never forget.
+//! A new node either joins a cluster, or creates one as its founder. The lease state holds the
+//! node's [promises](crate::state::consensus), which it must never forget.
 //!
 //! # Invariants
 //!

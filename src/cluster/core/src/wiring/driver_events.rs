@@ -1,7 +1,6 @@
 //! The dispatch of each [`Event`] from the driver to the component that is responsible for it.
 //!
-//! The *driver* is the agent or the simulator, which does the core's I/O. Many events only update
-//! this node's *description*, the record with the facts that it reports about itself.
+//! Many events only update this node's description.
 
 use crate::Core;
 use crate::machinery::controller::Notification;

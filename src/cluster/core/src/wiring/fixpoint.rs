@@ -1,10 +1,4 @@
 //! The loop that forwards outputs between the components after each event, until none remain.
-//!
-//! The [crate's documentation](crate#terms) defines the terms.
-//!
-//! In short: a *permit* is the leader's time-limited permission to run a task that must not run
-//! twice. A *provisional* replica is one that a node starts by itself while there is no leader. A
-//! *deregistration* takes a task out of every node's routes before it stops.
 
 use crate::Core;
 use crate::machinery::controller::Notification;

@@ -1,7 +1,7 @@
 //! The steps before the agent exits, if its whole machine shuts down or reboots.
 //!
-//! 1. The node reports the shutdown in its *description*, the record with its facts about itself.
-//!    Other replicas then get the traffic, and the leader moves the tasks that can run elsewhere.
+//! 1. The node reports the shutdown in its description. Other replicas then get the traffic, and
+//!    the leader moves the tasks that can run elsewhere.
 //! 2. The executor stops the remaining tasks, each with its grace period.
 //! 3. The standbys of this node's volumes receive the last writes, so that a failover loses none.
 //!

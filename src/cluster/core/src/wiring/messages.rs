@@ -1,12 +1,7 @@
 //! Dispatch of the messages from other nodes to the components.
 //!
-//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
-//!
-//! Records travel in two ways. Their author *pushes* them at once. *Anti-entropy* repairs lost
-//! pushes, and [`deltas`] handles its responses.
-//!
-//! A *permit* lets a task with `--stop-after-disconnect` run for a limited time. A *data key*
-//! decrypts one stored value, such as a secret.
+//! Records travel in two ways. Their author pushes them at once. Anti-entropy repairs lost pushes,
+//! and [`deltas`] handles its responses.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The timers of the components, and the periodic work.
 //!
-//! That work includes *anti-entropy*, in which two nodes compare their records and repair the
-//! differences, and *housekeeping*, the cleanup that runs every few seconds.
+//! That work includes anti-entropy and [housekeeping](crate::wiring::housekeeping), which runs
+//! every few seconds.
 
 use crate::Core;
 use crate::state::cluster::ClusterState;

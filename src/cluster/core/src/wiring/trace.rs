@@ -1,10 +1,7 @@
 //! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
 //!
 //! The simulator inspects its cores directly. The *lab*, which runs real agents, reads their traces
-//! instead. A *generation* is one run of the agent. The *lease* is the right to lead, and a
-//! *promise* is a vote for a candidate's *ballot*.
-//!
-//! The *data plane* forwards traffic to the tasks in a route table, its *backends*.
+//! instead.
 //!
 //! Invariant: a trace contains no content of a secret or config, no environment, no registry
 //! credentials and no cluster key.

@@ -1,16 +1,13 @@
-//! The rules for messages and records from *workers*, the nodes that may only run tasks. Everything
-//! that is not listed here is dropped.
+//! The rules for messages and records from workers. Everything that is not listed here is dropped.
 //!
 //! A worker is trusted only about itself. Every node applies [`admit`] to each message from a
-//! worker. Records from the other nodes, the *full nodes*, are not checked again, so a record that
-//! one full node has accepted reaches all nodes.
+//! worker. Records from full nodes are not checked again, so a record that one full node has
+//! accepted reaches all nodes.
 //!
 //! `logs` cuts the records of a message at the first one that `permissions` does not grant.
 //!
-//! A *log* is the numbered sequence of records that one node wrote in one run of its agent, and a
-//! record's *position* is its log and its number. A *push* sends new records, and a *delta* sends
-//! those that anti-entropy has found missing. A delta's `up_to` has, for each log, the number up to
-//! which the receiver may then consider itself complete.
+//! Here, a log is that of one generation. [`crate::wiring::replication`] defines positions and
+//! deltas.
 //!
 //! # Invariants
 //!

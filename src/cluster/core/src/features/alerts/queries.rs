@@ -1,4 +1,4 @@
-//! Queries for alerts and their *receivers*, the webhooks to which they are sent.
+//! Queries for alerts and their [receivers](crate::features::alerts::commands).
 
 use crate::features::trust::sealing::open_encoded;
 use crate::machinery::query::Query;

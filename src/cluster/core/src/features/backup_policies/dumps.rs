@@ -1,8 +1,5 @@
-//! Which volumes a *dump* stands for. A dump is the output of a service's dump command, such as a
-//! database's export. The other volumes get a *live copy*: their files, read while the task runs.
-//!
-//! A service's *policy* is what its `peer.backup` labels specify. A *target* is what is backed up:
-//! a volume or the cluster itself.
+//! Which volumes a [dump](crate::features::backups) stands for. The other volumes get a *live
+//! copy*: their files, read while the task runs.
 
 use super::{services, volumes_by_slot};
 use crate::state::cluster::ClusterState;

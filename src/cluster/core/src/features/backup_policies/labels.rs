@@ -1,8 +1,6 @@
-//! Conditions of the `peer.backup` labels of services, which specify a backup *policy*.
+//! Conditions of the `peer.backup` labels of services, which specify a backup policy.
 //!
-//! Backups cover only *bound* volumes: those for which the cluster has recorded the node with the
-//! data. A *dump* is the output of a service's dump command, which is stored instead of a volume's
-//! files.
+//! Backups cover only bound volumes.
 
 use crate::features::backup_policies as policies;
 use crate::machinery::query::Query;

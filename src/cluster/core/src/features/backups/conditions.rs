@@ -1,10 +1,4 @@
 //! Conditions of backups and repositories.
-//!
-//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A service's
-//! *policy* is what its `peer.backup` labels specify. A *dump* is the output of its dump command.
-//! A volume is *bound* to the node that has its data.
-//!
-//! A *target* is what is backed up: a volume or the cluster itself.
 
 mod coverage;
 

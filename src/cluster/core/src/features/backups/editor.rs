@@ -1,12 +1,4 @@
 //! The changes that one log entry makes to the operations of a repository and to their targets.
-//!
-//! # Terms
-//!
-//! - An *operation* is a backup, a check or a post-command of one restic repository. It waits, runs
-//!   once it has an *assignment* to an agent, and is finished once it has an *outcome*.
-//! - A *target* is what is backed up: a volume or the cluster itself. Its *status* is the record
-//!   with its latest results and its position in its schedule.
-//! - A *post-command* is the command that a service runs after its backup.
 
 mod results;
 

@@ -6,6 +6,17 @@
 //!
 //! The core never runs restic. An agent finds its operations with a query, and reports their
 //! outcomes with a request.
+//!
+//! # Terms
+//!
+//! - An *operation* is a backup, a check or a post-command of one restic repository, which runs one
+//!   at a time. It waits, runs once it has an *assignment* to an agent, and is finished once it has
+//!   an *outcome*.
+//! - A *target* is what is backed up: a volume or the cluster itself. Its *status* is the record
+//!   with its latest results and its position in its schedule.
+//! - A *dump* is the output of a service's dump command, such as a database's export. It is stored
+//!   instead of a volume's files.
+//! - A *post-command* is the command that a service runs after its backup.
 
 pub(crate) mod commands;
 pub(crate) mod conditions;

@@ -4,14 +4,7 @@
 //! leader therefore needs no other state, and never repeats a scheduled backup. If several
 //! scheduled times were missed, one late backup replaces them all.
 //!
-//! # Terms
-//!
-//! - An *operation* is a backup, a check or a post-command of one restic repository, which runs one
-//!   at a time. Its *assignment* names the agent that carries it out.
-//! - A *target* is what is backed up: a volume or the cluster itself.
-//! - An *instant* is a time at which a schedule starts a backup.
-//! - A *post-command* is the command that a service runs after its backup. It becomes an operation
-//!   of its own if the backup ends without it.
+//! A post-command becomes an operation of its own if the backup ends without it.
 
 mod schedules;
 

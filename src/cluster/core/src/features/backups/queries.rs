@@ -1,7 +1,4 @@
-//! Queries for restic repositories and their *operations*, such as backups and checks.
-//!
-//! A *target* is what is backed up: a volume or the cluster itself. A *dump* is the output of a
-//! service's dump command, which is stored instead of a volume's files.
+//! Queries for restic repositories and their [operations](crate::features::backups).
 
 use crate::features::backup_policies as policies;
 use crate::features::backup_policies::{DumpScope, Snapshots};

@@ -1,8 +1,6 @@
 //! Validation of the requests that promote and abort canary releases.
 //!
-//! In a canary release, a new revision runs beside the *stable* one and gets a growing share of the
-//! traffic, step by step. An operator's request is stored as a [`CanaryCommand`], which the leader
-//! carries out.
+//! An operator's request is stored as a [`CanaryCommand`], which the leader carries out.
 //!
 //! A client names a release by its *change id*, the text form of the id of the revision that
 //! started it. That is the parameter `change`.

@@ -1,15 +1,12 @@
 //! The leader's analysis of canary releases, and the reports that it writes.
 //!
-//! In a canary *release*, a new revision (the *canary*) runs beside the *stable* one, and gets a
-//! growing share of the traffic, step by step. The result of its analysis takes three forms:
+//! The result of a release's analysis takes three forms:
 //!
 //! - A [`Finding`] is the latest result of the statistical tests. Its *verdict* is *bad* if the
 //!   canary is worse than the stable revision.
 //! - An [`Assessment`] is the part of the finding on which the orchestrator acts.
 //! - A [`CanaryReport`] is the replicated record for operators. Its *outcome* shows how the release
 //!   ended.
-//!
-//! A release's *share* is the percentage of the traffic that the canary gets in the current step.
 //!
 //! # Invariants
 //!

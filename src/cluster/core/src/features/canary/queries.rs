@@ -1,13 +1,10 @@
 //! Queries for canary releases.
 //!
-//! In a *canary release*, a new revision runs beside the *stable* one and gets a growing share of
-//! the traffic, step by step. The id of a release is that of the revision that started it. Its
-//! *report* is the record with the measured traffic, which includes a time series of *samples*.
+//! The id of a release is that of the revision that started it.
 //!
 //! While a release is *active*, it is neither promoted nor aborted. Its *phase* is its progress in
-//! the rollout record, and its *outcome* is how it ended. The API's *state* summarizes both. The
-//! *verdict* is the result of comparing the traffic of the two revisions. A *command* is the record
-//! of an operator's requests to promote steps or to abort.
+//! the rollout record. The API's *state* summarizes the phase and the outcome. A *command* is the
+//! record of an operator's requests to promote steps or to abort.
 
 use crate::machinery::cluster_events::change_id;
 use crate::machinery::query::Query;

@@ -1,9 +1,7 @@
 //! The node's cumulative counts of the traffic of canary releases.
 //!
-//! The *data plane* is the routing mesh, which forwards the traffic of published ports and counts
-//! it for each task. In a *release*, the *canary* revision runs beside the *stable* one, and gets a
-//! *share* of the traffic. This node sends its sums to the leader, which compares the two
-//! revisions.
+//! The routing mesh counts the traffic of published ports for each task. This node sends its sums
+//! to the leader, which compares the canary with the stable revision.
 
 use super::{INTERVAL, active_canary};
 use crate::state::cluster::ClusterState;

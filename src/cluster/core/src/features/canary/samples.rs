@@ -1,7 +1,6 @@
 //! The samples of a canary report, which the dashboard draws.
 //!
-//! In a canary release, a new revision runs beside the stable one, and each *step* gives it another
-//! share of the traffic. A *sample* summarizes the traffic of both revisions in one interval.
+//! A *sample* summarizes the traffic of both revisions in one interval.
 //!
 //! Invariant: a report has at most [`MAX_SAMPLES`] samples, in the order of their times.
 

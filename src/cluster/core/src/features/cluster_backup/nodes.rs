@@ -1,4 +1,4 @@
-//! The backup of the nodes, which become the *former nodes* of the restored cluster.
+//! The backup of the nodes, which become the former nodes of the restored cluster.
 
 use crate::state::cluster::ClusterState;
 use peer_model::cluster_backup::FormerNode;

@@ -1,8 +1,7 @@
 //! Validation of a [`Backup`], and its conversion into the first records of a new cluster.
 //!
-//! A backup is untrusted input. It is restored only if every record in it is valid. The records
-//! are in plaintext until the *founder*, the node that creates the cluster, *seals* them: it
-//! encrypts them under the new cluster key.
+//! A backup is untrusted input. It is restored only if every record in it is valid. The records are
+//! in plaintext until the founder seals them under the new cluster key.
 
 use crate::features::stacks;
 use peer_model::backups::BackupStatus;

@@ -2,11 +2,6 @@
 //!
 //! A backup has no tasks, rollouts or jobs of hooks, so the service's own record must carry what
 //! the restored cluster needs from them.
-//!
-//! A *revision* is one version of a service's spec. A *pre-start hook* is a job that must succeed
-//! before a revision's tasks start.
-//!
-//! A *slot* is one replica's position in a service. To *open* a record is to decrypt it.
 
 use super::open;
 use crate::state::cluster::ClusterState;

@@ -1,8 +1,5 @@
-//! The *conditions* (problems that `peer status` shows) of the cluster as a whole: its quorum, its
-//! members and their versions, and join tokens that should be revoked.
-//!
-//! A *full node* is any node but a *worker*, which may only run tasks and cannot vote. A node's
-//! *admission* is the record of its join.
+//! The conditions of the cluster as a whole: its quorum, its members and their versions, and join
+//! tokens that should be revoked.
 
 mod networks;
 

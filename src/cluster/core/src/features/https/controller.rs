@@ -1,6 +1,6 @@
-//! Runs the [planner of certificates](crate::features::https::planner) on the leader, whenever its result may
-//! have changed. That result, a *plan*, has changes for the command log, and the *jobs* that the
-//! agent must carry out at the certificate authority.
+//! Runs the [planner of certificates](crate::features::https::planner) on the leader, whenever its
+//! result may have changed. That result, a *plan*, has changes for the command log, and the jobs
+//! that the agent must carry out at the certificate authority.
 
 use crate::features::https::{WallTimer, planner};
 use crate::machinery::controller::{Context, Controller, Notification};

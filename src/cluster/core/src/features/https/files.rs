@@ -1,7 +1,7 @@
 //! The secrets and configs that the rules of routes need, which every node's proxy reads.
 //!
-//! A full node opens them with the cluster key. A worker requests their *data keys*, each of which
-//! opens one value.
+//! A full node opens them with the cluster key. A worker requests their
+//! [data keys](crate::features::trust::sealing).
 //!
 //! Invariant: a worker gets a key only for a route whose requests it can read anyway.
 

@@ -1,7 +1,7 @@
 //! The nodes that may hold the keys of certificates and of ACME accounts.
 //!
-//! *Full nodes*, the default role, hold all of them. A *worker*, which may only run tasks, holds
-//! the keys of certificates if an operator has given it the label [`peer_model::https::TLS_LABEL`].
+//! Full nodes hold all of them. A worker holds the keys of certificates if an operator has given it
+//! the label [`peer_model::https::TLS_LABEL`].
 //!
 //! Every private key has the *key generation* in which it was created. A key of an earlier
 //! generation is *exposed*, and should be replaced. Certificates (`site`) and accounts count their

@@ -9,9 +9,18 @@
 //! | [`files`] | The same for the secrets and configs that the rules of routes need |
 //! | [`key_holders`] | Which nodes may hold keys, and the consequences when one no longer may |
 //!
-//! An *attempt* is one try to get a certificate or an account from the certificate authority (CA),
-//! and its *job* is the work that the leader's agent does for it. [`peer_model::https`] has the
-//! records.
+//! [`peer_model::https`] has the records.
+//!
+//! # Terms
+//!
+//! - An operator *adds* a certificate. The certificate authority (CA) *issues* one after an
+//!   *order*.
+//! - An *attempt* is one try to order a certificate, or to create or update the account at the CA.
+//!   It is *open* until it has a result. Its *job* is the work that the leader's agent does for it.
+//! - An attempt's *ticket* identifies it. It records the CA, the leader's term, the settings and
+//!   the [key generation](key_holders) with which the attempt started.
+//! - A *renewal window* is the period in which the CA suggests renewing a certificate (RFC 9773).
+//! - The *DNS hook* is the operator's program that publishes the DNS record for a challenge.
 //!
 //! # Invariants
 //!

@@ -1,9 +1,5 @@
 //! The leader's decisions about certificates, as a function of the records and the time.
 //!
-//! An *attempt* is one try to get a host's certificate (an *order*), or to create or update the
-//! account at the certificate authority (CA). It is *open* until it has a result. A *job* is one
-//! piece of work that the leader's agent carries out at the CA.
-//!
 //! A plan starts an attempt by writing its record, which includes the backoff. The next plan finds
 //! that record, and lists its job. A new leader therefore needs no other state, and a job never
 //! runs without a committed backoff.

@@ -1,19 +1,15 @@
 //! Builds the table of TLS certificates with which this node serves HTTPS, and sends it to the data
 //! plane whenever it changes.
 //!
-//! The certificates' private keys are stored encrypted, and to *open* one is to decrypt it. What a
-//! node does depends on its [`KeyAccess`]:
+//! The certificates' private keys are sealed. What a node does depends on its [`KeyAccess`]:
 //!
-//! - `All`: a full node (any node but a worker) opens them with the cluster key, which only full
-//!   nodes have.
-//! - `Site`: a worker with the label `peer.tls` requests their *data keys* from a full node. Each
+//! - `All`: a full node opens them with the cluster key.
+//! - `Site`: a worker with the label `peer.tls` requests their data keys from a full node. Each
 //!   data key opens one private key.
 //! - `None`: any other worker opens nothing. It *relays*: it forwards its TLS streams to the full
 //!   nodes, which the table lists. A `Site` worker also relays while it lacks a data key.
 //!
 //! Invariant: a worker keeps the keys only in memory, and drops them when it loses the label.
-//!
-//! The *data plane* is the part of the agent that accepts and forwards clients' connections.
 
 use super::WallTimer;
 use super::key_holders::KeyAccess;

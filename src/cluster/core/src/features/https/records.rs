@@ -4,14 +4,7 @@
 //! operators see what the cluster does. This module selects the certificate of a host. [`attempts`]
 //! and [`limits`] determine when the next one may be ordered.
 //!
-//! # Terms
-//!
-//! - An operator *adds* a certificate. The certificate authority (CA) *issues* one after an order.
-//! - A key is *exposed* if a node that is no longer trusted may have it. Its *key generation* is
-//!   then lower than the current one: `site` for certificates, and `account` for accounts.
-//! - The time [`AT_ONCE`] means that there is no wait.
-//!
-//! The *DNS hook* is the operator's program that publishes the DNS record for a challenge.
+//! The time [`AT_ONCE`] means that there is no wait.
 
 mod attempts;
 mod limits;

@@ -1,6 +1,5 @@
 //! The backoff of failed attempts, and the time at which a certificate is renewed.
 //!
-//! An *attempt* is one try to get a certificate or an account from the certificate authority (CA).
 //! All times are on the wall clock, because they must survive restarts and changes of the leader.
 
 use peer_model::backoff::Backoff;

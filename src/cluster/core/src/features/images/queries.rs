@@ -1,7 +1,6 @@
 //! Queries for pushed images, and for the nodes that exchange images.
 //!
-//! A *pushed* image is stored on the cluster's nodes instead of in a registry. Its record maps its
-//! name to its versions. A task is *live* if its desired state is `Ready` or `Running`.
+//! A pushed image's record maps its name to its versions.
 
 mod spares;
 

@@ -1,7 +1,7 @@
 //! Validation of the requests that start or change the [runs](peer_model::jobs) of jobs.
 //!
-//! A *run* is one execution of a scheduled job, a pre-start hook or a one-off command. A hook or a
-//! command runs in an internal job, which its service *owns*.
+//! A hook or a one-off command runs in an internal job, which its service
+//! [owns](crate::features::services::owned_jobs).
 
 use crate::machinery::command::definition::{Action, Definition};
 use crate::machinery::command::pins::PinTarget;

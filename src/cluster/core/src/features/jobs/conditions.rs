@@ -1,11 +1,7 @@
 //! Conditions of scheduled jobs, pre-start hooks and one-off commands.
 //!
-//! The job of a hook or a command is internal, so its conditions have its owner as their subject.
-//!
-//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. An *instant*
-//! is a time at which a schedule starts a run.
-//!
-//! The *owner* is the service for which the hook or the command runs.
+//! The job of a hook or a command is internal, so its conditions have the service that
+//! [owns](crate::features::services::owned_jobs) it as their subject.
 
 use crate::features::jobs::summary::{last_attempt, last_success, was_not_carried_out};
 use crate::features::tasks::health::{LiveTask, TaskHealth};

@@ -1,8 +1,7 @@
 //! Queries for the [recorded runs](peer_model::jobs) of scheduled jobs, hooks and commands.
 //!
-//! A *run* is one execution of a job. A pre-start *hook* or a one-off command runs in an internal
-//! job, which its service *owns*. A hook has one run for each *step*. An *instant* is a time at
-//! which a schedule starts a run.
+//! A hook or a one-off command runs in an internal job, which its service
+//! [owns](crate::features::services::owned_jobs). A hook has one run for each step.
 
 use crate::machinery::query::Query;
 use crate::state::cluster::ClusterState;

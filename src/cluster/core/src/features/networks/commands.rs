@@ -1,8 +1,7 @@
 //! Validation of networks and of the cluster's network settings.
 //!
 //! The *cluster network* is the tunnel between the nodes, over which overlay networks span the
-//! cluster. A *node-local* network does not use it. The *ingress* network carries published ports
-//! between nodes. A *standalone* container is one that is not a task.
+//! cluster. A node-local network does not use it.
 //!
 //! A `define_` function returns a command's `Definition`: its name in the audit log, and the
 //! validation that the leader runs.

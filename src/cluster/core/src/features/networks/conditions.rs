@@ -1,5 +1,4 @@
-//! The *conditions* (problems that `peer status` shows) of subnets that overlap the IP routes of
-//! the nodes' machines.
+//! The conditions of subnets that overlap the IP routes of the nodes' machines.
 
 use crate::machinery::query::Query;
 use crate::machinery::query::describe::list;

@@ -1,8 +1,6 @@
 //! Checks of a new cluster network.
 //!
-//! A setting that would fail is an error. A setting that has no effect is a warning. An *overlay*
-//! connects the nodes. With any other driver the network is *node-local*: each node has a separate
-//! one. The *ingress* network is the overlay that carries published ports.
+//! A setting that would fail is an error. A setting that has no effect is a warning.
 
 use crate::state::cluster::ClusterState;
 use crate::state::io::{RequestError, ResourceKind, Warning, WarningCode};

@@ -1,8 +1,4 @@
 //! Queries for cluster networks.
-//!
-//! The *ingress* network carries published ports between nodes. A *standalone* container is one
-//! that is not a task. It can join an *attachable* network, with an address from its node's *block*
-//! of that network's subnet.
 
 use crate::machinery::query::Query;
 use crate::machinery::query::view::{NetworkStatusView, NetworkView, ServiceView, TaskView};

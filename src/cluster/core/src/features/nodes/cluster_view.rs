@@ -1,6 +1,6 @@
 //! The query for the cluster-wide settings and state.
 //!
-//! The *epoch* of the voter set is a counter that only `peer cluster recover` increases.
+//! Only `peer cluster recover` increases the epoch of the voter set.
 
 use crate::features::trust::autolock::Autolock;
 use crate::machinery::query::Query;

@@ -1,8 +1,6 @@
 //! Validation of the requests that change a node's availability, labels, name or role.
 //!
-//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*. A *demotion*
-//! makes a full node a worker, and a *promotion* does the reverse. A node's *admission* is the
-//! record that holds its role.
+//! A *demotion* makes a full node a worker, and a *promotion* does the reverse.
 //!
 //! # Invariants
 //!

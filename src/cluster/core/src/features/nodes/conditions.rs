@@ -1,9 +1,6 @@
 //! Conditions of nodes, including the problems that they report about themselves.
 //!
-//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A private port
-//! is *unmatched* on a node if its option `listen` matches no address of that node.
-//!
-//! A node's *description* is the replicated record in which it reports its facts and problems.
+//! A private port is *unmatched* on a node if its option `listen` matches no address of that node.
 
 use crate::features::nodes::own_problems;
 use crate::machinery::query::Query;

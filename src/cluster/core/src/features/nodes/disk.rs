@@ -1,8 +1,6 @@
 //! Queries for image cleanup and disk metrics.
 //!
-//! A *pushed* image is stored on the cluster's nodes instead of in a registry. A service's id is
-//! derived from its name, so a removed service of the same name, its *predecessor*, had the same
-//! id.
+//! A service has the same id as its [predecessor](crate::features::services::commands).
 
 use crate::machinery::query::Query;
 use crate::state::cluster::ClusterState;

@@ -1,12 +1,7 @@
 //! Queries for nodes and their health.
 //!
-//! A node's *admission* is the record that makes it a member. Its *description* has the facts that
-//! it reports about itself, and arrives only after it has started. This node's *neighbors* are the
-//! members that it regularly probes and replicates to.
-//!
-//! The *driver* is the code that performs the core's I/O. The failure detector follows SWIM.
-//!
-//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
+//! A node's description arrives only after that node has started. The failure detector follows
+//! SWIM.
 
 use crate::machinery::query::view::{HealthView, MemberHealth, NodeView};
 use crate::machinery::query::{Query, is_id_prefix};

@@ -3,8 +3,8 @@
 //! An *ingress* port is open on every node, so it belongs to one service. A port in *host* mode is
 //! open only on the nodes of its tasks, so several services may share it.
 //!
-//! A *dynamic* port is an ingress port that the spec publishes as 0, and that gets a free number
-//! here.
+//! A [dynamic](crate::features::ports::published) ingress port, which the spec publishes as 0, gets
+//! a free number here.
 
 use crate::features::ports::published::reserved_ports;
 use crate::state::cluster::{Members, SpecCache};

@@ -3,8 +3,6 @@
 //! A port is *private* if its options `listen` or `allow` restrict who can reach it. These
 //! restrictions are labels, so they belong to a revision. A rollback restores those of its target,
 //! and a client that does not know the labels can drop them.
-//!
-//! A *revision* is one version of a service's spec.
 
 use crate::features::canary::commands::replaced_specs;
 use crate::features::ports::conditions::list_ports;

@@ -5,7 +5,7 @@
 //!
 //! A *dynamic* port has no published number in its spec, and gets a free one when the service is
 //! written. A revision does not store that number. If an update removes or changes such a port, the
-//! record keeps it in [`Service::retired_ports`]. A port's *target* is the port in the container.
+//! record keeps it in [`Service::retired_ports`].
 
 use crate::state::cluster::SpecCache;
 use peer_model::record::RevisionId;

@@ -1,8 +1,7 @@
 //! Validation of the requests that change *objects*: secrets, configs and networks.
 //!
-//! To *seal* a value is to encrypt it under the cluster key, which only full nodes have. To
-//! *rotate* a secret or config is to create a new one and to switch all services to it in the same
-//! write.
+//! To *rotate* a secret or config is to create a new one and to switch all services to it in the
+//! same write.
 //!
 //! Each `define_` function returns the `Definition` of a command, with these options:
 //!

@@ -10,15 +10,7 @@
 //! A service's id is derived from its name. A removed service of the same name, its *predecessor*,
 //! thus had the same id. Its revisions are recognized by their age.
 //!
-//! A *revision* is one version of the spec, and a *rollout* replaces the tasks with those of
-//! another revision. During a canary release, the *stable* revision keeps running beside the new
-//! one. The environment and the registry credentials are *sealed*: encrypted under the cluster key.
-//!
-//! A *hook* is a pre-start job that must succeed before the tasks of a revision start. Hooks and
-//! one-off commands run as internal jobs, which their service *owns*. A *restriction* is a change
-//! that removes a published port or changes who may reach a private one. A *dynamic* port has an
-//! automatically assigned number. After its removal it is *retired*: the number stays reserved for
-//! a rollback until the service has converged.
+//! The environment and the registry credentials are sealed.
 //!
 //! # Invariants
 //!

@@ -6,10 +6,7 @@
 //! `survey` classifies a service's slots in one pass. `replicas`, `ports`, `rollouts` and `drains`
 //! turn the result into conditions.
 //!
-//! A *condition* is a problem that is reported to the operator, with its cause and a fix. An
-//! *obstacle* is what keeps one task from running. A *slot* is one replica's position in a service,
-//! and a task's *successor* is the task that replaces it there. A *hook* is a pre-start job that
-//! must succeed before the tasks of a revision start.
+//! [`crate::features::tasks::health`] finds the obstacle that keeps one task from running.
 
 mod drains;
 mod ports;

@@ -12,9 +12,9 @@
 //! taken, or a reference to a removed secret. The conversion keeps that state, because its tasks
 //! already run.
 //!
-//! A *rollout* replaces the tasks of the revision `from` with those of `to`. A `Rejection`
-//! describes the failed update. A `Restriction` records that a change has closed ports, or limited
-//! the access to them.
+//! A rollout replaces the tasks of the revision `from` with those of `to`. A `Rejection` describes
+//! the failed update. A `Restriction` records that a change has closed ports, or limited the access
+//! to them.
 //!
 //! Invariant: the result has the same ports and `Restriction` that an agent of version 1 derives.
 

@@ -5,9 +5,6 @@
 //!
 //! Invariant: an owned job and its runs are written and deleted together, and never outlive the
 //! owner.
-//!
-//! A *pre-start hook* must succeed before a revision's tasks start. A job's *runs* are the record
-//! of its executions. To *seal* a value is to encrypt it, and to *open* it is to decrypt it.
 
 mod hooks;
 mod one_off;

@@ -3,10 +3,8 @@
 //! A node can have a change of a service before it has the leader's reaction. The service is then
 //! in progress, whatever the stored verdict is.
 //!
-//! A *verdict* is the state of a change, such as in progress, converged or failed. The *requested*
-//! revision is the one that an operator selected last, even if it was then rolled back
-//! automatically. A *restriction* is a change that removes a published port or changes who may
-//! reach a private one. Each node reports when it has applied it.
+//! The *requested* revision is the one that an operator selected last, even if it was then rolled
+//! back automatically.
 
 use crate::features::ports::conditions::{PendingRestriction, is_applying_restriction};
 use crate::machinery::query::Query;

@@ -1,12 +1,6 @@
 //! Queries for services. The module `history` has those for their revisions.
 //!
-//! # Terms
-//!
-//! - A *revision* is one version of a service's spec. A service's *current* revision is the one
-//!   that it should run.
-//! - A *rollout* replaces a service's tasks with those of another revision.
-//! - A service's id is derived from its name, so a removed service of the same name, its
-//!   *predecessor*, had the same id.
+//! A service has the same id as its [predecessor](crate::features::services::commands).
 
 mod history;
 

@@ -4,7 +4,7 @@
 //! update has failed. Both pass the same checks, and both give the service a new version.
 //!
 //! A service's record names its `current` revision and the `previous` one, which is the default
-//! target of a rollback. [`super::commands`] defines *revision*, *stable*, *hook* and *dynamic*.
+//! target of a rollback.
 
 use super::commands::{ServiceValidator, queue_subject, stable_revision, write_service};
 use super::guards::kept_guards;

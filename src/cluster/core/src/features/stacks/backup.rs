@@ -3,13 +3,10 @@
 //! A backup has no active release. It lacks the tasks and the hooks that such a release waits for,
 //! so a restored cluster could not continue it.
 //!
-//! A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
-//! *step* for each service. Its *manifest* is the desired state of the stack, which the client has
-//! derived from the Compose files. The release is *active* while it waits or runs. A stack with a
-//! *lifetime* is removed when that expires, but a restore ends the lifetime.
+//! A restore ends the lifetime of a preview.
 //!
-//! The type `Sealed` normally holds encrypted bytes, and to *open* a value is to decrypt it. A
-//! backup reuses the record types, so its `Sealed` fields hold plaintext.
+//! The type `Sealed` normally holds encrypted bytes. A backup reuses the record types, so its
+//! `Sealed` fields hold plaintext.
 
 use super::draft::{decode_manifest, split_section};
 use super::history::History;

@@ -1,9 +1,5 @@
 //! The checks that need all services of a release. The validation of one service cannot make them,
 //! because it does not see what the files contain.
-//!
-//! A *release* is one deploy or rollback of a stack's files. A deployed service is *obsolete* if
-//! the files no longer contain it. A *revision* is one version of a service's spec. Its *pre-start
-//! hook* is a command that must succeed before the revision's tasks start.
 
 use super::draft::Draft;
 use super::order::{Transition, describe_port, fixed_ports};

@@ -1,10 +1,6 @@
 //! The condition of a stack that runs a part of a release which has not succeeded.
 //!
 //! Each service of such a stack can be healthy, although the stack matches no version of its files.
-//!
-//! A *condition* is a problem that `peer status` shows. A *release* is one deploy or rollback of a
-//! stack, which the leader carries out. It has one *step* for each service. It is *overridden* if
-//! another command changes one of its services before it ends.
 
 use super::Deployed;
 use super::history::History;

@@ -1,9 +1,8 @@
 //! Releases: the leader's way to change a whole stack.
 //!
-//! A client submits a *manifest*, which is the desired state of the stack. The leader tries all of
-//! its changes, and commits a *release* only if each one is valid. The `controller` then makes the
-//! changes, waits for the services, and rolls them back after a failure. To *write* a service is to
-//! create or update it, with the same validation as an operator's request.
+//! A client submits a manifest, which it has derived from the Compose files. The leader tries all
+//! of its changes, and commits a release only if each one is valid. The `controller` then makes the
+//! changes, waits for the services, and rolls them back after a failure.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -18,6 +17,20 @@
 //! | `controller`, `runner` | The progress of the running releases |
 //! | `queries`, `conditions` | The state that clients read |
 //! | `backup` | The stacks in the cluster's backup |
+//!
+//! # Terms
+//!
+//! - A release has one *step* for each service. To *write* a service is to create or update it,
+//!   with the same validation as an operator's request.
+//! - A release is *active* while it waits or runs. It is *overridden* if another command changes
+//!   one of its services before it ends.
+//! - A *detached* release ends after its writes, without waiting for the services to converge.
+//! - A deployed service is *obsolete* if the stack's files no longer contain it. To *prune* it is
+//!   to remove it.
+//! - A *draft* is a manifest with the contents of its secrets and configs.
+//! - A *part* is a path in the Compose files, such as `services.web`. It locates an error or a
+//!   warning.
+//! - An *undo* is a release that returns services to their earlier revisions.
 //!
 //! # Invariants
 //!

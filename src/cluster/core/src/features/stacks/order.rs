@@ -1,9 +1,5 @@
 //! The order in which a release writes its services.
 //!
-//! A *release* is one deploy or rollback of a stack, which the leader carries out. To *write* a
-//! service is to create or update it, and each write is one *step*. A service is *obsolete* if the
-//! stack's files no longer contain it, and to *prune* it is to remove it.
-//!
 //! A service comes after:
 //!
 //! - Its dependencies.

@@ -3,16 +3,7 @@
 //!
 //! The same code gives a client the *plan* of a release, which lists those changes.
 //!
-//! # Terms
-//!
-//! - A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
-//!   *step* for each service.
-//! - A *manifest* is the stack's desired state, from its Compose files. A *draft* is a manifest
-//!   with the contents of its secrets and configs.
-//! - A *part* is a path in those files, such as `services.web`. It locates an error or a warning.
-//! - A deployed service is *obsolete* if the files lack it. To *prune* it is to remove it.
-//! - An *undo* is a release that returns services to their earlier revisions.
-//! - An *entry* is one atomic write to the command log. A release can need several.
+//! A release can need several entries of the command log.
 
 use super::acceptance::{Accepted, Submitter};
 use super::draft::Draft;

@@ -1,9 +1,6 @@
 //! The state of stacks and releases, as the API and the dashboard show it.
 //!
-//! A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
-//! *step* for each service. Its *manifest* is the desired state of the stack, which the client has
-//! derived from the Compose files. A stack with a *lifetime* is removed when that expires. A stack
-//! is *busy* while it has a running or a waiting release.
+//! A stack is *busy* while it has a running or a waiting release.
 
 use super::history::History;
 use super::{Deployed, storage};

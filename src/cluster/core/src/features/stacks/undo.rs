@@ -1,10 +1,10 @@
 //! The rollback of the last change of a stack: each updated service returns to its earlier revision.
 //! The services that the change has added are removed, and those that it has removed return.
 //!
-//! A *release* is a deploy or a rollback that the leader carries out, and it records those
-//! revisions. This rollback, an *undo*, is a release too. A deploy that was no release, such as one
-//! by Docker's CLI, records nothing. Its services return to their previous revisions. If they have
-//! a *stamp*, which is the time of a deploy in a label, only those with the latest stamp do.
+//! A release records those revisions. This rollback, an undo, is a release too. A deploy that was
+//! no release, such as one by Docker's CLI, records nothing. Its services return to their previous
+//! revisions. If they have a *stamp*, which is the time of a deploy in a label, only those with the
+//! latest stamp do.
 
 use super::Deployed;
 use super::acceptance::{Accepted, Submitter};

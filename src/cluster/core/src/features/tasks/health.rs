@@ -6,9 +6,8 @@
 //! This file classifies the task. `failures` finds its recent failures and detects a crash loop,
 //! and `obstacles` words the causes and fixes.
 //!
-//! A task is *live* if its desired state is `Ready` or `Running`. A *condition* is a problem that
-//! is reported to the operator. An *attempt* is one run of a task's container, and a *slot* is one
-//! replica's position in a service.
+//! An *obstacle* is what keeps one task from running. An *attempt* is one run of a task's
+//! container. A task's *successor* is the task that replaces it in its slot.
 
 mod failures;
 mod obstacles;

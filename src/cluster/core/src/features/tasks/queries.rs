@@ -1,6 +1,6 @@
 //! Queries for tasks.
 //!
-//! A *change id* names the revision that created a task, as in [`cluster_events::change_id`].
+//! A task's change id names the revision that created it, as in [`cluster_events::change_id`].
 
 use crate::machinery::cluster_events;
 use crate::machinery::query::Query;

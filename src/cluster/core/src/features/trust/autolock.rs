@@ -1,12 +1,10 @@
-//! The cluster's unlock key, with which *full nodes* (all but workers) encrypt their private keys
-//! on disk.
+//! The cluster's unlock key, with which full nodes encrypt their private keys on disk.
 //!
 //! With *autolock* on, a full node that restarts cannot use its keys without the unlock key. The
 //! agent watches the unlock key's record, and encrypts its key file again whenever that key
 //! changes.
 //!
-//! The record is *sealed*: encrypted under the cluster key, which only full nodes have. Only a
-//! running full node can therefore read it.
+//! The record is sealed, so only a running full node can read it.
 
 use crate::features::trust::sealing::UNLOCK_KEY_CONTEXT;
 use crate::state::cluster::ClusterState;

@@ -1,8 +1,7 @@
 //! The timing and the recipients of a worker's repeated requests for data keys.
 //!
-//! A *worker* is a node that may only run tasks, and lacks the cluster key. To decrypt a secret or
-//! a certificate's key, it requests that value's own *data key* from a *full node*, which is any
-//! node that is not a worker.
+//! A worker lacks the cluster key. To decrypt a secret or a certificate's key, it requests that
+//! value's own [data key](crate::features::trust::sealing) from a full node.
 
 use crate::state::cluster::ClusterState;
 use peer_model::backoff::Backoff;

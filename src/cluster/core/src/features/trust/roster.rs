@@ -1,9 +1,8 @@
 //! Publisher of the *roster*: the members' keys and roles, by which the transport authenticates
 //! connections.
 //!
-//! A *ban* makes the transport refuse a removed node. A node is *endorsed* if the leader that
-//! admitted it has signed its key. The transport can then accept it before its admission record has
-//! arrived.
+//! A node is *endorsed* if the leader that admitted it has signed its key. The transport can then
+//! accept it before its admission record has arrived.
 //!
 //! Invariant: the transport receives this node's own entry only after all earlier bans. Once it has
 //! that entry, the transport starts to accept endorsed nodes that are not in the roster. A removed

@@ -1,13 +1,11 @@
 //! The sealed fields of records, and their conversion from and to plaintext.
 //!
-//! To *seal* a value is to encrypt it under a *data key*, which is derived from the cluster key for
-//! that one value.
+//! A value is sealed under a *data key*, which is derived from the cluster key for that one value.
 //!
-//! To *open* a sealed value is to decrypt it. A service's environment is sealed apart from its
-//! spec, and the stored spec has a *placeholder* instead of the variables. Other fields are
-//! sealed in place if the spec [lists](spec::SEALED_LABEL) them. A *worker*, a node that
-//! may only run tasks, has no cluster key. It requests the data keys of its own tasks from the
-//! other nodes.
+//! A service's environment is sealed apart from its spec, and the stored spec has a *placeholder*
+//! instead of the variables. Other fields are sealed in place if the spec
+//! [lists](spec::SEALED_LABEL) them. A worker has no cluster key. It requests the data keys of its
+//! own tasks from the other nodes.
 //!
 //! A value's *context* names the object that it belongs to. This file has the contexts, and opens
 //! single values. `revisions` seals a service's new revision, `records` converts whole records, and
@@ -15,7 +13,7 @@
 //!
 //! # Invariants
 //!
-//! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,
+//! - A sealed value is bound to its context, and opens in no other: a secret or config to its id,
 //!   and an environment, a field or registry credentials to their service.
 //! - A node receives data keys only for the live tasks that a leader has assigned to it, and for
 //!   certificates as [`crate::features::https::key_holders`] describes.

@@ -1,16 +1,13 @@
 //! Validation of the requests that change the bindings of volumes.
 //!
-//! A *binding* names the node that has a volume's data. A *hold* keeps the volume's tasks stopped
-//! while that data is copied.
-//!
-//! To *release* a volume is to delete its binding. A *series* is the backups of one volume's data.
+//! A *series* is the backups of one volume's data.
 //!
 //! # Invariants
 //!
 //! - Every change of a binding names the version that it is based on.
 //! - A binding moves to another node only while it is held. Together with the version check, this
 //!   ensures that no task has written to the volume since the copy began.
-//! - A held volume is neither held again nor released.
+//! - A held volume is neither held again nor unbound.
 
 mod rebalancing;
 

@@ -1,7 +1,6 @@
-//! Conditions of volumes: the problems that are reported to the operator, each with a fix.
+//! Conditions of volumes.
 //!
-//! A volume is *bound* if a record names the node that has its data. A *hold* keeps the volume's
-//! tasks stopped while that data is copied. Its *coordinator* is the node that has requested it.
+//! A hold's *coordinator* is the node that has requested it.
 
 use super::owners::undeclared_sharing;
 use super::queries::views::VolumeView;

@@ -2,8 +2,8 @@
 //! service has stored something.
 //!
 //! The rule compares what the old and the new spec have at each mounted path. An operator gets past
-//! it in one of three ways: by stopping the service and filling the new volume, by releasing the
-//! binding of the old one, or by declaring that the data does not matter.
+//! it in one of three ways: by stopping the service and filling the new volume, by unbinding the
+//! old one, or by declaring that the data does not matter.
 
 use super::spec_changes::{MOUNTS_FIELD, earlier_specs};
 use crate::state::cluster::SpecCache;

@@ -1,7 +1,7 @@
 //! The stack that owns a volume or a host directory, and the refusal of other writers.
 //!
-//! A stack *owns* the data that its services store, or have stored in a revision that is still
-//! kept. After the removal of such a service, a [`Leftover`] record names the owner. A service with
+//! A stack owns the data that its services store, or have stored in a revision that is still kept.
+//! After the removal of such a service, a [`Leftover`] record names the owner. A service with
 //! [`OWNER_LABEL`] is a guest on the data of those stacks, and does not become an owner.
 //!
 //! [`Leftover`]: peer_model::deletion::Leftover

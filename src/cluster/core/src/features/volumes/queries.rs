@@ -1,7 +1,4 @@
 //! Queries for bound volumes.
-//!
-//! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
-//! *claims* its named volumes, host directories and anonymous volumes, and runs only on their node.
 
 pub(crate) mod views;
 mod waits;

@@ -3,9 +3,7 @@
 //! Each rule refuses only a change that introduces the fault, so a service keeps a spec that it
 //! already had.
 //!
-//! A volume's *binding* names the node that has its data, and a service *binds* the volumes that
-//! need one before its tasks start. To *release* a volume is to delete its binding. A *hold* keeps
-//! the volume's tasks stopped while its data is copied.
+//! A service *binds* the volumes that need a binding before its tasks start.
 
 use super::commands::unbind;
 use super::hidden::SpecChange;
@@ -69,7 +67,7 @@ fn check_canary(new: &ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), Requ
     Err(canary_refusal(obstacle).into())
 }
 
-/// Returns the release of the volumes that only `service` binds, if `new` declares that its data
+/// Returns the unbinding of the volumes that only `service` binds, if `new` declares that its data
 /// does not matter. The data stays on its node.
 pub fn release_disowned(
     new: &ServiceSpec,

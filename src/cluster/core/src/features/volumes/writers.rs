@@ -8,8 +8,8 @@
 //! - A *second writer* is refused: two servers write to the same data at once. It is accepted if
 //!   one stack's files have both, or if one of them has `SHARED_LABEL`.
 //!
-//! A volume is *bound* if a record names the node that has its data. A service *claims* the volumes
-//! that it mounts. Two services are *kept apart* if their placement rules allow no common node.
+//! A service *claims* the volumes that it mounts. Two services are *kept apart* if their placement
+//! rules allow no common node.
 
 use super::owners::{Owners, is_guest_of, may_share_data};
 use super::spec_changes::MOUNTS_FIELD;

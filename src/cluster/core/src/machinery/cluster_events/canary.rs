@@ -1,8 +1,4 @@
 //! Events for the steps and the outcome of canary releases.
-//!
-//! In a *canary release*, a new revision runs beside the *stable* one and gets a growing share of
-//! the traffic, step by step. Its *report* is the record with the measured traffic, the *verdict*
-//! of the analysis and, at the end, the *outcome*.
 
 use super::builder::EventBuilder;
 use super::{ClusterEventKind, change_id};

@@ -1,11 +1,8 @@
 //! Event recorder: turns changes of records, membership and the lease into cluster events for
 //! operators.
 //!
-//! The recorder keeps a *snapshot* of each object. An event describes how the object differs from
-//! that snapshot.
-//!
-//! A *generation* is one run of this agent. A *term* identifies one period of leadership, and a
-//! *rollout* is the update or rollback of a service's tasks.
+//! The recorder keeps a *snapshot* of each object: its last reported state. An event describes how
+//! the object differs from that snapshot.
 //!
 //! A task or a rollout can arrive before the change of the service that caused it. Its events are
 //! then *early*, and wait for that change, so that the cause is reported before its effects.

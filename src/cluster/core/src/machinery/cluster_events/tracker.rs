@@ -1,7 +1,7 @@
 //! Counter of changes, which also feeds the event recorder if it is enabled.
 //!
-//! A *generation* is one run of the agent. Readers compare the count with an earlier value to find
-//! out whether anything has changed. If only tasks have, they can read just those tasks again.
+//! Readers compare the count with an earlier value to find out whether anything has changed. If
+//! only tasks have, they can read just those tasks again.
 //!
 //! Invariant: `recent_tasks` has one entry for each of the latest changes, without a gap. Any
 //! change that is not about a task therefore empties it.

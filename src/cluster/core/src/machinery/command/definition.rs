@@ -1,12 +1,11 @@
-//! The definition of a *command*, a request that changes the cluster and that the leader decides.
-//! It has the command's validation, and every property that general code needs.
+//! The definition of a command. It has the command's validation, and every property that general
+//! code needs.
 //!
 //! A feature's `commands` module has one `define_*` function for each of its commands.
 //! `crate::wiring::requests::dispatch` maps a request to that function.
 //!
 //! Invariant: the defaults permit the least. Only an administrator may request the command, a
-//! worker (a node that may only run tasks) may not send it, and it can be neither queued nor a part
-//! of a batch.
+//! worker may not send it, and it can be neither queued nor a part of a batch.
 
 use super::pins::PinTarget;
 use crate::machinery::permissions::{Rule, Subject};

@@ -15,7 +15,7 @@
 //! otherwise describe the objects of other stacks. Its write is checked afterwards, whichever
 //! command has produced it. A release passes both checks for each of its changes.
 //!
-//! A service is *closed* if an administrator gave it something that the client could not, such as a
+//! A service is closed if an administrator gave it something that the client could not, such as a
 //! node's directory or a secret of another stack.
 //!
 //! # Invariants

@@ -1,8 +1,8 @@
 //! The second step of a plan: runs the address allocator on the orchestrator's changes.
 //!
-//! A *plan* is one round of the leader's decisions. Its first step, the orchestrator, decides the
-//! tasks and their nodes. The *allocator* then gives out the networks' subnets, the nodes' address
-//! blocks, the services' virtual IPs and the tasks' addresses.
+//! The first step of a [plan](crate::machinery::planning), the orchestrator, decides the tasks and
+//! their nodes. The *allocator* then gives out the networks' subnets, the nodes' address blocks,
+//! the services' virtual IPs and the tasks' addresses.
 //!
 //! Invariant: the allocator sees the tasks as they will be after the plan. A task therefore gets
 //! its addresses in the same write that assigns it to a node.

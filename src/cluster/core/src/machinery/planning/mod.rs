@@ -1,9 +1,7 @@
 //! Adapters between the records and the orchestrator. The leader uses them for its plans, and any
 //! node uses them for provisional replicas and to plan a rebalancing.
 //!
-//! A *plan* is one round of decisions about tasks. A *provisional replica* is a task that a node
-//! starts by itself while there is no leader. A *rebalancing* moves tasks to even out a service
-//! over the nodes.
+//! A *plan* is one round of decisions about tasks.
 
 pub mod addresses;
 mod provisional;

@@ -2,7 +2,7 @@
 //! service that has no reachable one. The next leader adopts or stops that task.
 //!
 //! [`peer_orchestrator::provisional_tasks`] selects the services and the node. This module decides
-//! when to call it, and writes the result. A *full node* is one that does not have the worker role.
+//! when to call it, and writes the result.
 //!
 //! Invariant: without a leader, a node only creates tasks for itself. It changes no existing task,
 //! and writes no other decision.

@@ -1,13 +1,7 @@
 //! Result types of the core's queries. They own their data, so the API can use them outside the
 //! core.
 //!
-//! # Terms
-//!
-//! - A *revision* is one version of a service's spec. A service's *current* revision is the one
-//!   that it should run.
-//! - A *rollout* replaces a service's tasks with those of another revision.
-//! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
-//!   that belong to its slot alone.
+//! A task *claims* the node-local volumes that belong to its slot alone.
 
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;

@@ -1,7 +1,4 @@
 //! One request in the queue: its stored form, and the states through which it passes.
-//!
-//! A request *is open* until it has an outcome. That is unrelated to the keyring's `open`, which
-//! decrypts a *sealed* value.
 
 use crate::machinery::command::Command;
 use crate::machinery::command::audit::printable;

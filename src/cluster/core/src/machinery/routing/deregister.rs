@@ -5,13 +5,11 @@
 //! routes. Each node has both roles. This module *requests* confirmations for the node's own
 //! tasks, and [`confirmations`] responds to the requests of other nodes.
 //!
-//! The *data plane* forwards the traffic of published ports and cluster networks. Once no data
-//! plane routes to a task, that task *drains*: it finishes its open connections.
+//! Once no data plane routes to a task, that task drains.
 //!
-//! Requests and confirmations name a position in a *log*, the numbered sequence of records that one
-//! node wrote in one run of its agent. A position covers all earlier records, so one message per
-//! node serves any number of tasks. The tasks that stop at about the same time form a *round*, and
-//! wait for their confirmations together.
+//! Requests and confirmations name a position in one generation's log. A position covers all
+//! earlier records, so one message per node serves any number of tasks. The tasks that stop at
+//! about the same time form a *round*, and wait for their confirmations together.
 //!
 //! # Invariants
 //!

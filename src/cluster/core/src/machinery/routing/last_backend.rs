@@ -1,9 +1,6 @@
 //! Checks whether a stopping task was the last backend of a published port, an HTTP route or a
 //! virtual IP. New clients must then wait for its replacement, so the task gets less time to finish
 //! its connections.
-//!
-//! A *frontend* is a published port, or the destination of an HTTP route. A *deregistered* task was
-//! removed from the tables before it stops. A *target* is the container's port behind a frontend.
 
 use super::{Routes, previous_targets};
 use crate::state::cluster::ClusterState;

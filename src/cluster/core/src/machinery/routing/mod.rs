@@ -14,11 +14,7 @@
 //!   that receives a frontend's traffic, on a port of its container: the *target*.
 //! - After a route's target has changed, a task keeps a *previous* target until it has opened the
 //!   new one.
-//! - The *edge* consists of the listeners that serve the HTTP routes.
 //! - A *direct* port is a published port that other nodes connect to without the tunnel.
-//! - A *restriction* is a change that removes a published port or limits the access to it. Each
-//!   node reports when it has applied that change.
-//! - To *deregister* a task is to remove it from the tables of all nodes before it stops.
 //!
 //! # Invariants
 //!

@@ -1,22 +1,12 @@
 //! Incremental maintenance of the network table: the peers, addresses and DNS names that connect
 //! this node's containers to other nodes. A change marks the tasks, services and nodes that depend
-//! on it as *dirty*, and [`NetworkRoutes::update`] recomputes only those.
+//! on it as dirty, and [`NetworkRoutes::update`] recomputes only those.
 //!
 //! This file tracks what is dirty. `nodes`, `task_entries` and `service_names` recompute it.
 //! `dns_client` decides what a local task may resolve, and `hostnames` expands hostnames.
 //!
-//! # Terms
-//!
-//! - The *router* is the network namespace that connects this node's containers to other nodes. A
-//!   *peer* is another node to which it has a tunnel.
-//! - The *ingress* network carries published ports between nodes.
-//! - A *standalone* container is one that is not a task. It gets its address from its node's
-//!   *block* of a subnet.
-//! - A *worker* is a node that may only run tasks, and is trusted only about itself. It is
-//!   *shadowed*, and gets no tunnel, while another node uses the tunnel key or the address that it
-//!   reports.
-//! - A task is *live* if its desired state is `Ready` or `Running`.
-//! - An *overlay* network spans the cluster. A *node-local* one exists separately on each engine.
+//! A *peer* is another node to which the router has a tunnel. [`crate::features::networks`] defines
+//! the kinds of networks, standalone containers and blocks.
 //!
 //! # Invariants
 //!

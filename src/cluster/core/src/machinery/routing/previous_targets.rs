@@ -1,13 +1,12 @@
-//! The rule that a route moves to a new target only once a task has opened that port. A *route*
-//! forwards the HTTP requests for a host and a path to a container port, its *target*.
+//! The rule that a route moves to a new [target](crate::machinery::routing) only once a task has
+//! opened that port.
 //!
 //! A service's routes change at once, but its tasks are replaced one by one. Until a task has
-//! opened a route's new target, it receives the route's requests on a *previous* target. An update
+//! opened a route's new target, it receives the route's requests on a previous target. An update
 //! can therefore move an application to another port, and a wrong target takes no requests away
 //! from the tasks that still run.
 //!
-//! A *revision* is one version of a service's spec. It has *converged* once its rollout has
-//! succeeded.
+//! A revision has *converged* once its rollout has succeeded.
 //!
 //! # Invariants
 //!

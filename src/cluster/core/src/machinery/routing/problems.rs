@@ -1,8 +1,5 @@
 //! The problems with forwarding traffic that operators must see: unreachable nodes, blocked ports,
 //! failures of the router, and ports that two services publish.
-//!
-//! The *router* serves the cluster networks. A *direct* connection goes to another node's published
-//! port, and not through the tunnel.
 
 use super::Routes;
 use crate::state::cluster::ClusterState;

@@ -1,12 +1,7 @@
-//! Recomputes the *dirty* entries of this node's two tables, whose inputs have changed, and
-//! *publishes* the results: it sends them to the data plane, which forwards the traffic.
+//! Recomputes the dirty entries of this node's [two tables](crate::machinery::routing), and
+//! *publishes* the results: it sends them to the data plane.
 //!
-//! The *route table* has the backends of the published ports and HTTP routes. The *network table*
-//! has the addresses and names on cluster networks. One of those is the *ingress* network, which
-//! carries published ports between nodes.
-//!
-//! `self.router` computes the route table. A *frontend* is a published port or the destination of
-//! an HTTP route. Both tables share one version counter.
+//! `self.router` computes the route table. Both tables share one version counter.
 
 use super::network::NetworkUpdate;
 use super::previous_targets::last_converged_revision;

@@ -1,9 +1,8 @@
 //! Tracking of the restrictions of published ports, until every node has applied them.
 //!
 //! A *restriction* ([`peer_model::services::Restriction`]) is a change that removes a published
-//! port or limits the access to it. A node lists a restriction's id in its *description*, the
-//! record with the facts that it reports about itself, once it forwards traffic by a route table
-//! that includes the change.
+//! port or limits the access to it. A node lists a restriction's id in its description once it
+//! forwards traffic by a route table that includes the change.
 
 use crate::state::cluster::ClusterState;
 use peer_model::ids::{NodeId, ServiceId};

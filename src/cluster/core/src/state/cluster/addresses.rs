@@ -1,7 +1,4 @@
 //! The records about the addresses on cluster networks, in the forms that the components read.
-//!
-//! A node's *block* is the part of a network's subnet that the leader has given to that node. The
-//! *ingress* network carries published ports between nodes.
 
 use super::ClusterState;
 use peer_model::ids::{NodeId, ObjectId};

@@ -1,8 +1,6 @@
 //! The cluster keys as this node sees them: which ones it has, and which one is current.
 //!
-//! The *cluster key* encrypts (*seals*) secrets, configs and environments. Only *full nodes* get
-//! it, and *workers*, which only run tasks, do not. A *rotation* replaces the key, and increases
-//! its *generation* number.
+//! A *rotation* replaces the cluster key, and increases its *generation* number.
 //!
 //! A *grant* is a cluster key that is encrypted to one node's public *encryption key*. A key's
 //! record holds the grants for the nodes that existed when the key was created. A node that joins

@@ -7,17 +7,15 @@
 //!   stopped gracefully, or this agent has just started) or *down*. It is *reachable* if it is
 //!   alive or suspect, and *present* unless it is down.
 //! - To *ban* a removed node is to make the transport refuse its connections.
-//! - A *generation* is one run of the agent. Gossip carries its number, so that other nodes notice
-//!   a restart.
 //!
 //! # Invariants
 //!
 //! - The set of removed nodes only grows. Each of them, except this node, is banned exactly once
 //!   in each generation.
-//! - No other node sees this node's generation number before that number is durable.
+//! - Gossip carries this node's generation number, so that other nodes notice a restart. No other
+//!   node sees that number before it is durable.
 //!
-//! A *worker* may only run tasks, and any other node is a *full node*. The *lease* is the election
-//! of the leader. `Liveness` is ordered from alive to down.
+//! `Liveness` is ordered from alive to down.
 
 mod sending;
 

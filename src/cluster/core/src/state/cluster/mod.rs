@@ -3,13 +3,6 @@
 //! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
 //! function that writes takes the parts that it needs, or documents which parts it writes.
 //!
-//! # Terms
-//!
-//! - A *record* is one replicated key and value.
-//! - The *lease* makes one node the leader for a few seconds. The *voters* grant it.
-//! - A node's *admission* is the record that makes it a member, and has its role. A *worker* is a
-//!   node that may only run tasks. All other nodes are *full nodes*.
-//!
 //! Invariant: a removal is final. A node that was removed never counts as a member again.
 
 mod addresses;

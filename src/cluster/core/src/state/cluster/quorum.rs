@@ -1,8 +1,6 @@
 //! The quorum and the leader as this node sees them, and the inputs of the lease and the log.
 //!
-//! The *lease* makes one node the leader for a few seconds. The *voters* grant it, and a *quorum*
-//! is a majority of them. A *worker* is a node that may only run tasks. A `seq` is a record's
-//! sequence number among the writes of its author.
+//! A `seq` is a record's sequence number among the writes of its author.
 //!
 //! # Invariants
 //!

@@ -1,10 +1,5 @@
 //! Resolution of a spec's references to secrets, configs and networks.
 //!
-//! An *overlay* network spans the cluster, and a *node-local* one exists separately on each engine.
-//! An *attachable* overlay network also accepts containers that are not tasks. Each node has a
-//! *block* of its addresses for those. A *provisional* task is one that a node started by itself
-//! while there was no leader.
-//!
 //! A spec's objects exist when its revision is committed, and every node applies the entries in
 //! order. If a node has a revision but not one of its objects, that object was therefore removed.
 

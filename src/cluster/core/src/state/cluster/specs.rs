@@ -3,8 +3,8 @@
 //! A revision's spec never changes, so a cached spec never becomes stale. The specs are in their
 //! stored form, with a placeholder instead of the environment.
 //!
-//! A *revision* is one version of a service's spec. The environment is stored apart from the spec,
-//! in encrypted form (see [`crate::features::trust::sealing`]).
+//! The environment is stored apart from the spec, in encrypted form (see
+//! [`crate::features::trust::sealing`]).
 
 use crate::state::outbox::Outbox;
 use peer_model::ids::{ClusterId, ServiceId};

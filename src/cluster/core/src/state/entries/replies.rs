@@ -1,8 +1,8 @@
 //! The stored form of the replies to commands.
 //!
-//! Every node stores the replies of recent commands, so that a retry gets the same one. A
-//! *fingerprint* identifies the request, and shows whether a retry is really the same. To *seal* a
-//! value is to encrypt it under the cluster key. It opens only with the same *context*.
+//! Every node stores the replies of recent commands, so that a retry gets the same one. The
+//! request's [fingerprint](crate::state::ticket) shows whether a retry is really the same. A sealed
+//! reply opens only with the context with which it was sealed.
 
 use crate::state::cluster::keys::ClusterKeys;
 use crate::state::io::{Reply, RequestError};

@@ -1,7 +1,4 @@
 //! The configuration with which a driver starts the core.
-//!
-//! The *driver* is the agent or the simulator, and a *generation* is one run of it on one node. The
-//! *founder* is the node that creates a cluster.
 
 use super::RecordAllocator;
 use peer_crypto::NodeSecrets;

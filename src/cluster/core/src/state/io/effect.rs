@@ -1,8 +1,4 @@
-//! The outputs of the core.
-//!
-//! The *driver*, which is the agent or the simulator, carries them out. A *generation* is one run
-//! of the agent. The *data plane* forwards the traffic of published ports and HTTP routes, and the
-//! *router* that of the cluster networks.
+//! The outputs of the core, which the driver carries out.
 
 use super::PersistId;
 use super::event::RequestId;

@@ -1,8 +1,4 @@
-//! The inputs of the core.
-//!
-//! They come from the *driver*, which is the agent or the simulator. The *data plane* forwards the
-//! traffic of published ports and HTTP routes, and the *router* that of the cluster networks. A
-//! *worker* is a node that may only run tasks, and all others are *full nodes*.
+//! The inputs of the core, which come from the driver.
 
 use super::request::Request;
 use super::{Fingerprint, MeshEvent, NetworkEvent, PersistId, Ticket};

@@ -1,6 +1,6 @@
 //! The operations that an operator can request, and their results.
 //!
-//! The [parent module](super#terms) defines the terms.
+//! The [crate's documentation](crate#terms) defines the terms.
 
 use super::{Batch, RequestError, Warning};
 use peer_crypto::TokenSecret;

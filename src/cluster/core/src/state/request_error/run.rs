@@ -1,6 +1,4 @@
 //! The errors of scheduled jobs, pre-start hooks and one-off commands.
-//!
-//! A *run* is one execution of a job. A hook or a command runs in a job that its service *owns*.
 
 use peer_api_types::ErrorCode;
 use peer_model::limits;

@@ -1,7 +1,7 @@
 //! The first records of a new cluster, which its *founder*, the first node, writes.
 //!
 //! A cluster that is restored from a backup is a new cluster too. Its records arrive as
-//! [`FirstBoot::initial_values`]. To *seal* a value is to encrypt it under the cluster key.
+//! [`FirstBoot::initial_values`].
 
 use crate::Core;
 use crate::state::cluster::ClusterState;

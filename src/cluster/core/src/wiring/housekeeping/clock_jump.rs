@@ -1,8 +1,8 @@
 //! Detector of wall-clock jumps.
 //!
-//! A *tombstone*, the record that marks a key as deleted, is dropped once it is old enough. A clock
-//! that is briefly days ahead would make all tombstones look old. They would be dropped while
-//! messages that can resurrect the deleted records are still in flight.
+//! A tombstone is dropped once it is old enough. A clock that is briefly days ahead would make all
+//! tombstones look old. They would be dropped while messages that can resurrect the deleted records
+//! are still in flight.
 
 use peer_model::time::{MonoTime, Now};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Periodic housekeeping: persisting the member table, collecting tombstones and stopping orphaned
 //! containers.
 //!
-//! The *member table* lists the other nodes and their addresses. A *tombstone* marks a key as
-//! deleted. It is *collected* (dropped) once it is old enough and every member has it. A container
-//! is *orphaned* if it has no task record.
+//! The *member table* lists the other nodes and their addresses. A tombstone is *collected*
+//! (dropped) once it is old enough and every member has it. A container is *orphaned* if it has no
+//! task record.
 //!
 //! Invariant: tombstones are collected only while the wall clock has been stable, because their age
 //! is measured with it.

@@ -5,8 +5,8 @@
 //!
 //! Invariant: a container is stopped only if this node was in sync at least [`GRACE_PERIOD`] after
 //! it first saw the container without a record. It is *in sync* if it has the same records as a
-//! node other than a worker while the cluster has a leader. A leader is in sync once it has *caught
-//! up*: it has read the records of a majority of the voters.
+//! node other than a worker while the cluster has a leader. A leader is in sync once it has caught
+//! up.
 
 use crate::state::cluster::ClusterState;
 use crate::state::outbox::Outbox;

@@ -11,8 +11,8 @@
 //!   the state that it changes.
 //! - The records, the audit entry and the reply are one entry. A refusal is an entry too, so a
 //!   repeated command cannot be refused once and applied later.
-//! - A full node (any node but a worker) is removed or demoted only after it has left the voter
-//!   set. The command blocks the later ones until then, so membership changes run one at a time.
+//! - A full node is removed or demoted only after it has left the voter set. The command blocks the
+//!   later ones until then, so membership changes run one at a time.
 
 use crate::machinery::command::Command;
 use crate::machinery::controller::{Context, Controller};

@@ -1,8 +1,7 @@
 //! Inheritance of node settings after a restore. A *former node* is a node in the restored backup.
 //! The new node with the same hostname inherits its labels, availability and name.
 //!
-//! A former node is *settled* once no node may inherit from it any more. A *worker* is a node that
-//! may only run tasks. All other nodes are *full nodes*.
+//! A former node is *settled* once no node may inherit from it any more.
 //!
 //! # Invariants
 //!

@@ -6,9 +6,9 @@
 //!
 //! # Two kinds of deletion
 //!
-//! - An *ordered* record changes only through the command log, so an entry of that log deletes it.
-//! - Any other record is replaced by a *tombstone*, a deletion marker that spreads by gossip. Each
-//!   node later drops the tombstone by itself.
+//! - An ordered record changes only through the command log, so an entry of that log deletes it.
+//! - Any other record is replaced by a tombstone, which spreads by gossip. Each node later drops
+//!   the tombstone by itself.
 
 mod audit;
 mod nodes;

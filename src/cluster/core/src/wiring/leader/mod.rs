@@ -1,8 +1,10 @@
 //! The leader's work: catching up, deciding commands, planning, and granting run permits.
 //!
-//! The *leader* is the node that holds the *lease*, which a majority of the *voters* grants for a
-//! few seconds at a time. Its *term* is the ballot under which it was elected: a round number and
-//! its node id. R1 to R10 are the lease rules in `docs/internals/consensus.md`.
+//! A term consists of a round number and the leader's node id. Tasks, addresses and rollouts are
+//! not ordered records, and wait for no other disk.
+//!
+//! The orchestrator keeps the table of run permits, because its plans depend on it.
+//! [`PermitIssuer`] decides the requests in that table.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -10,26 +12,21 @@
 //! | [`voter_sync`] | Reads the voters' records, and waits for them before the voter set changes |
 //! | [`former_nodes`] | Gives new nodes the settings of the nodes in a restored backup |
 //! | [`controllers`] | Lists the [controllers](crate::machinery::controller), and runs them in order |
-//! | [`tasks`], [`planner`] | The controller that runs a *plan* of the tasks and their addresses |
+//! | [`tasks`], [`planner`] | The controller that runs a plan of the tasks and their addresses |
 //! | [`garbage`] | The controller that deletes unused records |
 //! | [`commands`] | The controller that decides the requests of operators |
 //! | [`permits`] | Responds to requests for run permits |
 //!
 //! # Terms
 //!
-//! - An *entry* of the command log changes *ordered* records. It is *committed* once a majority of
-//!   the voters has it. Tasks, addresses and rollouts are not ordered, and wait for no other disk.
 //! - The *baseline* is the set of unordered records that the leader had when it caught up, or
 //!   when the voter set last changed. A majority must have them before the next change (R6).
-//! - A *run permit* is a time-limited permission without which an at-most-once task does not run.
-//!   The orchestrator keeps the table of permits, because its plans depend on it. [`PermitIssuer`]
-//!   decides the requests in that table.
 //! - The *leadership id* is a random number that a permit request must repeat. A node learns it
 //!   only from this leader's response, so a request that has it was sent during this term.
 //!
 //! # Invariants
 //!
-//! - A new leader *catches up* before its first decision: it commits an entry, and with it all
+//! - A new leader catches up before its first decision: it commits an entry, and with it all
 //!   earlier ones, and it reads the other records from a majority of the voters (lease rule R5).
 //! - The leader appends an entry only while none of its own is uncommitted.
 //! - Every step first checks that this node still holds the lease.

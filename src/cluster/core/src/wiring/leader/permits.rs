@@ -1,11 +1,11 @@
 //! Granting of run permits, which keep a task from running at the same time as its replacement.
 //!
-//! A task of a service with `--stop-after-disconnect` runs only while it has a *run permit* from
-//! the leader. Its node renews the permit, and stops the task when the permit expires. The
-//! orchestrator keeps the table of requests and grants, and `local::permits` is the node's side.
+//! A task of a service with `--stop-after-disconnect` runs only while it has a run permit from the
+//! leader. Its node renews the permit, and stops the task when the permit expires. The orchestrator
+//! keeps the table of requests and grants, and `local::permits` is the node's side.
 //!
-//! A *slot* is one replica's position in a service, which successive tasks fill. The other tasks of
-//! a task's slot are its *rivals*. A task is *unfenced* if it may run without a permit.
+//! The other tasks of a task's slot are its *rivals*. A task is *unfenced* if it may run without a
+//! permit.
 //!
 //! # Invariants
 //!

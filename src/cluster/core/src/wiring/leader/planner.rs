@@ -1,15 +1,11 @@
-//! The leader's planner. A *plan* runs the orchestrator, which decides the tasks, and then the
-//! address allocator. The planner turns their changes into writes.
+//! The leader's planner. A [plan](crate::machinery::planning) runs the orchestrator, which decides
+//! the tasks, and then the address allocator. The planner turns their changes into writes.
 //!
-//! # Terms
+//! The *cooldown* is the short pause after a plan, in which further changes accumulate.
 //!
-//! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
-//! - An *ordered* record changes only through the command log, so a plan's change of it takes
-//!   effect once that *entry* is committed. A plan changes three kinds: volume bindings (which node
-//!   has a volume's data), rebalancings (which tasks move to even out the nodes), and job runs.
-//! - An *assessment* is the result of the traffic analysis of a canary release.
-//! - A *verdict* is the leader's judgement of a rollout, in the service's `Progress` record.
-//! - A *term* is one period of leadership.
+//! A plan's change of an ordered record takes effect once its entry is committed. A plan changes
+//! three kinds: volume bindings, rebalancings and job runs. A verdict is stored in the service's
+//! `Progress` record.
 //!
 //! # Invariants
 //!

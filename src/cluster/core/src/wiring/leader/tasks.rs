@@ -1,6 +1,6 @@
 //! The leader's controller of tasks. It runs the [planner](super::planner), which decides the
 //! tasks, after it has prepared two inputs: the analysis of canary releases, and the settings that
-//! new nodes inherit from *former nodes*, which are the nodes in a restored backup.
+//! new nodes inherit from [former nodes](super::former_nodes).
 
 use super::former_nodes;
 use super::planner::Planner;

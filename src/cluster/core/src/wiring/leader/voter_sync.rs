@@ -5,9 +5,9 @@
 //! overlook a task that must not run twice. Two steps prevent that:
 //!
 //! 1. *Catching up.* Before a new leader decides anything, it requests the records that it lacks
-//!    from the voters, until a majority has responded. Such a response is a *delta*.
+//!    from the voters, until a majority has responded with a delta.
 //! 2. *Reaching the baseline.* Before the voter set changes, a majority of the voters must have the
-//!    leader's records. The *baseline* is the version vector that describes those records.
+//!    leader's records. The baseline is stored as the version vector that describes those records.
 
 use crate::state::cluster::ClusterState;
 use crate::state::consensus;

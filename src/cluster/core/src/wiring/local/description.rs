@@ -1,10 +1,9 @@
-//! This node's description and standalone containers, which it publishes as records. A standalone
-//! container is one that is attached to a cluster network but does not belong to a task.
+//! This node's description and [standalone](crate::features::networks) containers, which it
+//! publishes as records.
 //!
-//! The *description* has the facts that a node reports about itself, such as its hostname, its
-//! resources and the state of its engine. The record of the standalone containers is called
-//! `Attachments`. A *generation* is one run of the agent. Both records are written with
-//! `Term::ZERO`, which marks a write that needs no leader.
+//! The description has facts such as the node's hostname, its resources and the state of its
+//! engine. The record of the standalone containers is called `Attachments`. Both records are
+//! written with `Term::ZERO`, because they need no leader.
 //!
 //! Invariant: the values in memory are authoritative. A stored record that differs is overwritten.
 

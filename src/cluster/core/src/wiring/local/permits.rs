@@ -1,5 +1,5 @@
-//! Requests for *run permits*: the leader's time-limited permission to run a task of a service with
-//! `--stop-after-disconnect`. They keep such a task from running beside its replacement.
+//! Requests for run permits, which keep a task of a service with `--stop-after-disconnect` from
+//! running beside its replacement.
 //!
 //! Every node requests permits for its own tasks from the leader. The executor stops a task whose
 //! permit expires. `leader::permits` is the side that grants them.
@@ -7,8 +7,8 @@
 //! Each request lists all local tasks that need a permit, and reports whether each may be running.
 //! The leader relies on that report to let a replacement start.
 //!
-//! The *leadership id* is a random number that identifies one period of leadership. The leader
-//! accepts only requests that repeat it, because those cannot have been sent before that period.
+//! The leader accepts only requests that repeat its [leadership id](crate::wiring::leader), because
+//! those cannot have been sent before its term.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,7 @@
 //! Summary of the ports that each service's live tasks serve. A new task must open the same ports
 //! before it counts as running.
 //!
-//! A task is *live* if its desired state is `Ready` or `Running`. A task *serves* the ports that a
-//! probe has found open, or all ports if it has a health check.
+//! A task *serves* the ports that a probe has found open, or all ports if it has a health check.
 //!
 //! `ReadinessPorts::new` takes the union of the other tasks' sets. The result decides which of its
 //! probed ports a starting task without a health check waits for, up to a time limit:

@@ -1,9 +1,8 @@
 //! The keys that decrypt the secrets, configs, environments and registry credentials of this node's
-//! tasks. Such an encrypted value is *sealed*, and to *open* it is to decrypt it. See
-//! [`crate::features::trust::sealing`].
+//! tasks. See [`crate::features::trust::sealing`].
 //!
-//! A *full node*, which is the default role, uses its cluster keys. A *worker*, which may only run
-//! tasks, has none. It requests *data keys* from a full node, each of which opens one sealed value.
+//! A full node uses its cluster keys. A worker has none. It requests data keys from a full node,
+//! each of which opens one sealed value.
 //!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 

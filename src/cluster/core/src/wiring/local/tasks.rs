@@ -5,9 +5,6 @@
 //! files, its networks and its volumes. It is derived from several records, its *inputs*. A changed
 //! record *marks* the tasks that depend on it, and only those are updated.
 //!
-//! A volume is *bound* to the node that has its data, and is *held* while that data is copied. A
-//! task is *live* if its desired state is `Ready` or `Running`.
-//!
 //! The *sync wait* is the wait for current records after a restart.
 //!
 //! # Invariants

@@ -1,11 +1,10 @@
-//! The messages of *anti-entropy*, in which two nodes compare their version vectors, first by a
-//! hash, and send each other a *delta* with the missing records.
+//! The messages of anti-entropy, in which two nodes compare their version vectors, first by a hash,
+//! and send each other a [delta](crate::wiring::replication).
 //!
-//! A *snapshot* is a delta with all records of the leader. A node is *outdated* if it last ran more
-//! than a day ago. It then replaces its records with a snapshot instead of merging deltas.
+//! An outdated node replaces its records with a snapshot instead of merging deltas.
 //!
-//! Invariant: only an exchange with a full node counts as being in sync, because a *worker*, which
-//! may only run tasks, relays no records of other nodes.
+//! Invariant: only an exchange with a full node counts as being in sync, because a worker relays no
+//! records of other nodes.
 
 use crate::Core;
 use crate::wiring::replication;

@@ -1,9 +1,8 @@
 //! Handling of the command log's outputs: disk writes, messages, committed entries, snapshots, and
 //! the results of barriers and commands.
 //!
-//! The *ordered* records are those that its entries change. A *barrier* passes once a quorum has
-//! confirmed that this node has applied all committed entries. A barrier or a command has a
-//! *token*, which identifies the component or the request that has started it.
+//! A barrier or a command has a *token*, which identifies the component or the request that has
+//! started it.
 
 use crate::Core;
 use crate::machinery::queue;

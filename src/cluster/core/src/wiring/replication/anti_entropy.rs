@@ -3,9 +3,7 @@
 //!
 //! Rounds slow down while nothing changes, so that an idle cluster sends very little traffic.
 //!
-//! A *push* sends new records at once, and may be lost. A *delta* is the response with the records
-//! that a round has found missing. This node's *neighbors* are the members that it regularly
-//! replicates to. An *acknowledgement* reports which records a node has.
+//! An *acknowledgement* reports which records a node has.
 //!
 //! Invariant: a node is never idle while it waits for an acknowledgement.
 

@@ -1,17 +1,21 @@
 //! Replication of records between members.
 //!
-//! New records are pushed to the voters and to this node's *neighbors*, the members that it
-//! regularly probes. In a small cluster, all nodes are neighbors. In a large cluster, each receiver
-//! relays the records to its own neighbors. Periodic anti-entropy with a random neighbor repairs
-//! any gaps. The store implements both exchanges. This module selects the peers and the times.
+//! New records are pushed to the voters and to this node's neighbors. In a small cluster, all nodes
+//! are neighbors. In a large cluster, each receiver relays the records to its own neighbors.
+//! Periodic anti-entropy with a random neighbor repairs any gaps. The store implements both
+//! exchanges. This module selects the peers and the times.
 //!
-//! *Workers*, the nodes that may only run tasks, relay nothing. Each of the other nodes, the *full
-//! nodes*, therefore also sends to its *dependents*, which are the workers that have selected it as
-//! a source. Every node prefers a full node for anti-entropy.
+//! Workers relay nothing. Each full node therefore also sends to its *dependents*, which are the
+//! workers that have selected it as a source. Every node prefers a full node for anti-entropy.
 //!
-//! A *log* is the numbered sequence of records that one node wrote in one *generation*, which is
-//! one run of its agent. A *version vector* has, for each log, the number up to which a node has
-//! all records.
+//! # Terms
+//!
+//! - A *delta* has the records that anti-entropy has found missing. Its `up_to` has, for each log,
+//!   the number up to which the receiver may then consider itself complete.
+//! - A *snapshot* is a delta with all records of the leader.
+//! - A record's *position* is the log of the generation that wrote it, and its number in that log.
+//! - A version vector or a snapshot *covers* a position if its node has that record, or one that
+//!   has replaced it.
 //!
 //! # Invariants
 //!

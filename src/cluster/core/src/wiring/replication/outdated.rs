@@ -11,9 +11,7 @@
 //! If the whole cluster was down, every node is outdated. A node therefore keeps its records if it
 //! is elected, or if a new leader needs them to catch up.
 //!
-//! A *generation* is one run of the agent. In the code below, a *log* is the numbered sequence of
-//! records that one generation wrote, and a *snapshot* is the leader's response with all its
-//! records.
+//! In the code below, a log is that of one generation, and not the command log.
 //!
 //! Invariant: the records that this generation has written are never reverted.
 

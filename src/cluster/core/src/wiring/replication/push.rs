@@ -1,8 +1,8 @@
 //! Pushing of new records, and their relaying in a large cluster.
 //!
-//! The author *pushes* a record to the voters and to its *neighbors*, the members that it regularly
-//! replicates to. In a large cluster not all nodes are neighbors, so each receiver *relays* the
-//! record to its own. A lost push is repaired by anti-entropy.
+//! The author pushes a record to the voters and to its neighbors. In a large cluster not all nodes
+//! are neighbors, so each receiver *relays* the record to its own. A lost push is repaired by
+//! anti-entropy.
 //!
 //! The committed entries of the command log spread in the same way, starting from the leader.
 //!

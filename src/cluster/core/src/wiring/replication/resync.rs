@@ -1,8 +1,7 @@
 //! Repair of a worker that has records which no full node has.
 //!
-//! A *worker* is a node that may only run tasks, and all others are *full nodes*. They accept only
-//! its own records from it, so it cannot pass on a record of another author. It can get ahead of
-//! the full nodes in two ways:
+//! The full nodes accept only a worker's own records from it, so it cannot pass on a record of
+//! another author. It can get ahead of the full nodes in two ways:
 //!
 //! - It is the only node that received a write of a leader that was then lost, such as a task that
 //!   no later leader knows.
@@ -10,9 +9,9 @@
 //!   before its demotion. They accept a worker's records in order, and stop at the first refused
 //!   one (see [`crate::wiring::worker_filter`]), so that record *blocks* all later ones.
 //!
-//! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
-//! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
-//! version, or deletes it if the snapshot has none.
+//! If the full nodes lack a record for [`PATIENCE`], the worker fetches a
+//! [snapshot](crate::wiring::replication). It then *reverts* the records in question: it replaces
+//! each with the snapshot's version, or deletes it if the snapshot has none.
 //!
 //! A refused record can also survive on a second worker, which accepted it before its author
 //! reverted it. The version vectors are then equal, and show nothing. A worker therefore also
@@ -20,12 +19,7 @@
 //! (see [`is_doubtful`]), and that no snapshot has confirmed. This check reads only the stored
 //! records, so it survives lost messages and restarts.
 //!
-//! # Terms
-//!
-//! - A *log* is the numbered sequence of records that one node wrote in one run of its agent. A
-//!   record's *position* is its log and its number in that log.
-//! - A version vector *covers* a position if its node has that record, or one that has replaced it.
-//! - A [`Scope`] selects the logs that one anti-entropy exchange compares.
+//! A [`Scope`] selects the logs that one anti-entropy exchange compares.
 //!
 //! # Invariants
 //!

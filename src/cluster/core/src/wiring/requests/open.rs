@@ -2,17 +2,16 @@
 //!
 //! A request that changes the cluster passes three stages:
 //!
-//! 1. A *barrier* checks that there is a leader with a quorum, and waits until this node has
-//!    applied all committed entries. If it fails, the request was never sent, so the refusal is
-//!    certain. If the client permits it, the request is queued instead.
-//! 2. The command log forwards the request to the leader as a *command*, and repeats it until a
+//! 1. A barrier checks that there is a leader with a quorum, and waits until this node has applied
+//!    all committed entries. If it fails, the request was never sent, so the refusal is certain. If
+//!    the client permits it, the request is queued instead.
+//! 2. The command log forwards the request to the leader as a command, and repeats it until a
 //!    leader has decided it. Without a decision in time, the outcome is unknown.
 //! 3. This node has applied the decision. If the cluster has a single voter, the reply also waits
 //!    briefly for a second node's disk.
 //!
-//! A *ticket* identifies a command across a client's retries. Its `since` is set once an attempt
-//! may have been sent: it is the log index after which the decision can appear. A *fingerprint*
-//! shows whether a retry is really the same request.
+//! The `since` of a request's [ticket](crate::state::ticket) is set once an attempt may have been
+//! sent. It is the log index after which the decision can appear.
 //!
 //! [`stage_end`] handles the stages that end by a timeout or by a change of state. [`recovery`] has
 //! the stages of a forced recovery.

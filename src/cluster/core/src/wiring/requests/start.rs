@@ -2,10 +2,6 @@
 //!
 //! [`route`] decides whether this node carries out the request by itself, or sends it to the leader
 //! as a command.
-//!
-//! A *barrier* waits until there is a leader with a quorum. A *ticket* identifies a write across a
-//! client's retries, and its `since` is set once an attempt may have been sent. A *fingerprint*
-//! shows whether a retry is really the same request.
 
 use super::check_origin;
 use super::dispatch::{LocalWrite, Route, route};

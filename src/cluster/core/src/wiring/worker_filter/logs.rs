@@ -1,11 +1,8 @@
-//! Selects the records that this node accepts from a *worker*, a node that may only run tasks.
+//! Selects the records that this node accepts from a worker.
 //!
-//! A *log* is the numbered sequence of records that one node wrote in one run of its agent, and a
-//! record's *position* is its log and its number. A log is accepted only up to its first *blocked*
-//! record, one that the worker is not (or not yet) permitted to write.
-//!
-//! Records arrive in a *push* of new ones, or in a *delta* with those that this node lacks. A
-//! delta's `up_to` has, for each log, the number up to which this node then counts as complete.
+//! A generation's log is accepted only up to its first *blocked* record, one that the worker is not
+//! (or not yet) permitted to write. Records arrive in a push or in a
+//! [delta](crate::wiring::replication).
 
 use super::permissions::{Permission, permission};
 use peer_model::ids::NodeId;

@@ -1,5 +1,4 @@
-//! The records that a *worker*, a node that may only run tasks, may write: those about itself, and
-//! the statuses of its own tasks.
+//! The records that a worker may write: those about itself, and the statuses of its own tasks.
 
 use peer_model::ids::TaskId;
 #[cfg(doc)]

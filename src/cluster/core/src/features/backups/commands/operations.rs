@@ -1,10 +1,5 @@
-//! Validation of the requests that queue or change an *operation*: one piece of work in a restic
-//! repository, such as a backup or a check.
-//!
-//! A *dump* is the output of a service's dump command, which is backed up instead of the volume's
-//! files.
-//!
-//! A *slot* is one replica's position in a service.
+//! Validation of the requests that queue or change an [operation](crate::features::backups) in a
+//! restic repository.
 
 use super::find_repository;
 use crate::features::backup_policies as policies;

@@ -1,8 +1,4 @@
 //! Applies the outcome of a backup or a check to the statuses and the schedules.
-//!
-//! A *target* is what is backed up: a volume or the cluster itself. Its *status* has its latest
-//! results and its position in its schedule. An *instant* is a time at which that schedule starts a
-//! backup.
 
 use super::{CHECK_INTERVAL, WorkEditor};
 use crate::features::backup_policies::Snapshots;

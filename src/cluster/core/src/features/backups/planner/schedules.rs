@@ -1,7 +1,4 @@
 //! Each backup target's position in its schedule.
-//!
-//! A *target* is what is backed up: a volume or the cluster itself. An *instant* is a time at which
-//! a schedule starts a backup.
 
 use crate::features::backup_policies::ScheduledBackup;
 use crate::features::backup_policies::status_change;

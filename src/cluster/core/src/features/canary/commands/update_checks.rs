@@ -1,7 +1,7 @@
 //! Checks that an update of a service can be carried out as a canary release.
 //!
-//! In a canary release, the new revision runs beside the *stable* one, so the stable tasks must
-//! keep working under the new spec. A task is *live* if its desired state is `Ready` or `Running`.
+//! In a canary release, the new revision runs beside the stable one, so the stable tasks must keep
+//! working under the new spec.
 
 use crate::state::cluster::SpecCache;
 use crate::state::io::RequestError;

@@ -2,10 +2,6 @@
 //!
 //! Each node sends cumulative counts. [`Release::add_traffic`] sums up their increments, and
 //! [`Release::advance`] runs the statistical tests on them.
-//!
-//! The *share* is the percentage of the traffic that the canary gets in the current step. A
-//! [`Finding`] is the latest result of the tests, and its verdict is *bad* if the canary is worse
-//! than the stable revision. A *sample* is one point of the time series in the release's report.
 
 use super::StepAssessment;
 use crate::features::canary::samples::Sampler;

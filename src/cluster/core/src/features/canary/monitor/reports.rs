@@ -1,7 +1,6 @@
 //! The replicated reports of canary releases: their outcomes, and their writes.
 //!
-//! A report's *outcome* shows how the release ended. It comes from the rollout record, so any
-//! leader can complete a report.
+//! A report's outcome comes from the rollout record, so any leader can complete a report.
 
 use super::release::Release;
 use crate::state::io::Notice;

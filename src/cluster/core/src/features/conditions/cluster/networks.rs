@@ -1,5 +1,4 @@
-//! The *conditions* (problems that `peer status` shows) of networks that lack a subnet or free
-//! addresses.
+//! The conditions of networks that lack a subnet or free addresses.
 
 use crate::machinery::query::Query;
 use crate::machinery::query::describe::list;

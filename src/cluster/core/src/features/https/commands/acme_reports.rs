@@ -1,9 +1,6 @@
 //! Validation of the reports of the *issuer*, the part of the leader's agent that contacts the
 //! certificate authority (CA).
 //!
-//! An *attempt* is one try to order a certificate or to update the account. It is *open* until it
-//! has a result, and its *ticket* identifies it.
-//!
 //! A report can be late: the leader may have changed, the attempt may have timed out, and the
 //! settings may name another CA.
 //!

@@ -1,8 +1,4 @@
 //! Validation of the operators' requests that add or remove a certificate.
-//!
-//! An operator *adds* a certificate, and the certificate authority (CA) *issues* one after an
-//! order. A key is *exposed* if a node that is no longer trusted may have it. Its *key generation*
-//! is then lower than the current one.
 
 mod renewal;
 mod settings;

@@ -1,7 +1,6 @@
 //! Validation of the HTTP routes of a service.
 //!
-//! The *edge* consists of every node's listeners on the HTTP port and the HTTPS port. They are open
-//! while the cluster has a route.
+//! The edge's listeners are open while the cluster has a route.
 //!
 //! # Invariants
 //!
@@ -14,8 +13,6 @@
 //! An unchecked rollback (see [`crate::features::services::migration`]) can have broken both. The route table
 //! then selects a winner, and a condition reports it. A service is checked only for what it adds,
 //! so that it remains updatable in that state.
-//!
-//! A *release* is one deploy of a whole stack, which the leader validates as one command.
 
 mod redirects;
 mod settings;

@@ -1,10 +1,7 @@
-//! The *conditions* (problems that `peer status` shows) of the certificates of routes, and of their
-//! orders at the certificate authority (CA).
+//! The conditions of the certificates of routes, and of their orders at the certificate authority
+//! (CA).
 //!
 //! A cause is an error while clients get no valid certificate, and otherwise a warning.
-//!
-//! An operator *adds* a certificate, or the leader *orders* one through ACME. The *DNS hook* is the
-//! operator's program that publishes the DNS record for a challenge.
 
 use crate::features::https::queries::certificates::OrderReader;
 use crate::features::https::{Provider, TlsRecords, schedule};

@@ -1,5 +1,5 @@
-//! The *conditions* (problems that `peer status` shows) of HTTP routes. For each cause, a service
-//! gets at most one, which names its first affected route.
+//! The conditions of HTTP routes. For each cause, a service gets at most one, which names its first
+//! affected route.
 
 use crate::machinery::query::Query;
 use crate::machinery::query::view::RouteConflict;

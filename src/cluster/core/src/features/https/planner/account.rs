@@ -1,8 +1,4 @@
 //! The plan for the ACME account: its creation, its update, and the *rollover* of its key.
-//!
-//! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result.
-//! A plan starts an attempt by writing it. The next plan lists its *job*, which the leader's agent
-//! carries out.
 
 use super::{NewOrders, Planner};
 use crate::features::https::records::TlsRecords;

@@ -1,8 +1,4 @@
-//! The plan for *orders*, which get the certificates of hosts.
-//!
-//! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result.
-//! A plan starts an attempt by writing it. The next plan lists its *job*, which the leader's agent
-//! carries out.
+//! The plan for orders, which get the certificates of hosts.
 //!
 //! An attempt is *running* if it is open and this leader started it. A *pending* order already
 //! exists at the CA, so a later attempt can continue it. `reached_or_wake` returns true if a time

@@ -1,5 +1,4 @@
-//! The plan for polling *renewal windows*: the periods in which the certificate authority suggests
-//! renewing its certificates (RFC 9773).
+//! The plan for polling the [renewal windows](crate::features::https) of certificates (RFC 9773).
 
 use super::Planner;
 use crate::features::https::schedule::MAX_POLL_INTERVAL;

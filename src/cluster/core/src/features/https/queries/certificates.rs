@@ -1,7 +1,4 @@
 //! Queries about the certificates of routes. They decrypt no key, so they also work on a worker.
-//!
-//! An operator *adds* a certificate, or the leader *orders* one from a certificate authority, in
-//! one or more *attempts*.
 
 use crate::features::https::key_holders;
 use crate::features::https::key_holders::KeyAccess;

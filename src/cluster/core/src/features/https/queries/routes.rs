@@ -1,8 +1,7 @@
-//! Queries for HTTP routes and the settings of the *edge*: every node's HTTP and HTTPS listeners,
-//! which serve the routes.
+//! Queries for HTTP routes and the settings of the edge.
 //!
-//! A route's *target* is the port in the container, and its *destination* ([`RouteTarget`]) is that
-//! port of its service. After the target has changed, a task can still serve the previous one.
+//! A route's *destination* ([`RouteTarget`]) is the [target](crate::machinery::routing) port of its
+//! service. After the target has changed, a task can still serve the previous one.
 
 use crate::features::ports::published::tcp_publishers;
 use crate::machinery::query::Query;

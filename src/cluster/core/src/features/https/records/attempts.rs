@@ -1,13 +1,7 @@
 //! When the next attempt at the certificate authority (CA) may start, and which order it continues.
 //!
-//! An *attempt* is one try to order a certificate, or to create or update the account at the CA. It
-//! is *open* until it has a result, and *interrupted* if its leader was lost before that.
-//!
-//! A *key generation* increases when a node that may have the keys is no longer trusted. Older keys
-//! are then *exposed*. The time [`AT_ONCE`] means that there is no wait.
-//!
-//! An attempt's *ticket* records the CA, the leader's term, the settings and the key generation
-//! with which it started. Certificates (`site`) and accounts have separate key generations.
+//! An [attempt](crate::features::https) is *interrupted* if its leader was lost before it had a
+//! result.
 
 use super::TlsRecords;
 use crate::features::https::schedule::AT_ONCE;

@@ -3,9 +3,6 @@
 //! - A *shared limit* is a limit of the CA that one attempt has reached, and that applies to the
 //!   whole account or domain.
 //! - The *rate limit* is the cluster's own limit on the number of orders that it starts.
-//!
-//! An *attempt* is one try to order a certificate, or to create or update the account. The time
-//! [`AT_ONCE`] means that there is no wait.
 
 use super::TlsRecords;
 use crate::features::https::schedule;

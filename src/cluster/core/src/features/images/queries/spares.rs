@@ -1,9 +1,7 @@
 //! Selection of the nodes that keep *spare* copies of images.
 //!
 //! A *holder* is a node that keeps an image without running it, so that the image survives the loss
-//! of another node. A *pushed* image is stored on the cluster's nodes instead of in a registry. A
-//! *worker* is a node that may only run tasks, and any other is a *full node*. A task is *live* if
-//! its desired state is `Ready` or `Running`.
+//! of another node.
 
 use crate::machinery::planning::node_infos;
 use crate::machinery::query::Query;

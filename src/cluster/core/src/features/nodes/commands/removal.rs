@@ -1,8 +1,6 @@
 //! Validation of the removal of a node, by an operator or by the node itself.
 //!
-//! A *worker* is a node that may only run tasks. All other nodes are *full nodes*. A node is
-//! *reachable* if the failure detector considers it alive or suspect, and *present* unless it is
-//! down. The *feature gate* refuses writes that an older agent cannot read.
+//! The *feature gate* refuses writes that an older agent cannot read.
 //!
 //! # Invariants
 //!

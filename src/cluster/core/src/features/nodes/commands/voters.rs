@@ -1,8 +1,6 @@
 //! The check that the cluster keeps its quorum without one of its nodes.
 //!
-//! The *voters* are the nodes that elect the leader, and a *quorum* is a majority of them. A node
-//! is *reachable* if the failure detector considers it alive or suspect. Only a *full node*, which
-//! is any node but a worker, can be a voter.
+//! Only a full node can be a voter.
 
 use crate::state::cluster::ClusterState;
 use crate::state::io::RequestError;

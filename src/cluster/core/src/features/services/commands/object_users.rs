@@ -1,9 +1,7 @@
-//! The services that use an *object* (a secret, a config or a network), and their switch to a new
-//! version of a secret or config.
+//! The services that use a secret, a config or a network, and their switch to a new version of a
+//! secret or config.
 //!
-//! A *revision* is one version of a service's spec. During a canary release, the *stable* revision
-//! keeps running beside the new one. A service *owns* the internal jobs that run its pre-start
-//! *hook* and its one-off commands.
+//! During a canary release, the stable revision keeps running beside the new one.
 
 use super::ServiceValidator;
 use crate::features::trust::sealing::open_spec;

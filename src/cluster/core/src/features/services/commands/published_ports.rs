@@ -1,9 +1,9 @@
 //! The published ports of a changed service: their numbers, and who may reach them.
 //!
-//! A *dynamic* port has no number in its spec, and gets a free one. If an update drops such a port,
-//! it is *retired*: its number stays *reserved* for a rollback until the update has succeeded. A
-//! *restriction* records a change that closes a port or limits the access to it, so that each node
-//! can confirm that it has applied the change.
+//! If an update drops a [dynamic](crate::features::ports::published) port, that port is *retired*:
+//! its number stays *reserved* for a rollback until the update has succeeded. A restriction is
+//! recorded for a change that closes a port or limits the access to it, so that each node can
+//! confirm that it has applied the change.
 
 use super::ServiceValidator;
 use crate::features::https::commands::routes::RouteCheck;

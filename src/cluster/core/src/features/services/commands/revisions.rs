@@ -1,12 +1,7 @@
 //! The revisions of a service: the target of a rollback, and the ids of new revisions.
 //!
-//! A *revision* is one version of a service's spec. During a canary release, the *stable* revision
-//! keeps running beside the new one. A service's *predecessor* is a removed service that had the
-//! same name, and therefore the same id.
-//!
-//! A *rollout* replaces the tasks of the revision `from` with those of `to`. A *pre-start hook* is
-//! a job that must succeed before a revision's tasks start. A service's `previous` is its stored
-//! rollback target.
+//! A rollout replaces the tasks of the revision `from` with those of `to`. A service's `previous`
+//! is its stored rollback target.
 
 use super::ServiceValidator;
 use peer_model::ids::ServiceId;

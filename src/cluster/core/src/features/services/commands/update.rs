@@ -1,10 +1,9 @@
 //! Validation of a service update, and the decision whether it needs a new revision.
 //!
-//! A *revision* is one version of a service's spec, and a *hook* is a job that must succeed before
-//! a revision's tasks start. `update` has four stages:
+//! `update` has four stages:
 //!
 //! 1. Check the spec by itself, and against other services, objects, volumes and ports.
-//! 2. *Seal* it (encrypt its environment), and compare it with the revisions that still run.
+//! 2. Seal its environment, and compare it with the revisions that still run.
 //! 3. Collect the warnings, and update the service's ports.
 //! 4. Write the service, with a new revision only if one is needed.
 

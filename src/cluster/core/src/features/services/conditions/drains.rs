@@ -1,6 +1,5 @@
-//! The *condition* (a problem that `peer status` shows) of a node whose drain waits for a service.
+//! The condition of a node whose drain waits for a service.
 //!
-//! An *obstacle* is what keeps one task from running, and a task's *successor* is its replacement.
 //! The causes are tried from the most specific to the least: this node's own tasks, then other
 //! tasks of the service, and then a plain lack of progress.
 

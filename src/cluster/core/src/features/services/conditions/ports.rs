@@ -1,5 +1,4 @@
-//! The *conditions* (problems that `peer status` shows) of a service whose ports are closed, or
-//! conflict with those of another service.
+//! The conditions of a service whose ports are closed, or conflict with those of another service.
 
 use super::ServiceSurvey;
 use crate::features::https::conditions::routes::unreachable_route;

@@ -1,8 +1,4 @@
-//! The *conditions* (problems that `peer status` shows) of a service whose tasks crash, have
-//! failed, are missing or are *provisional*: started by a node itself while there was no leader.
-//!
-//! A *slot* is one replica's position in a service. A *hook* is a job that must succeed before the
-//! tasks of a new revision start.
+//! The conditions of a service whose tasks crash, have failed, are missing or are provisional.
 
 use super::ServiceSurvey;
 use crate::features::tasks::health::{BLOCKED_GRACE, placement_fix};

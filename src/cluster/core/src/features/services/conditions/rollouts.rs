@@ -1,9 +1,4 @@
-//! The *conditions* (problems that `peer status` shows) of a rollout that is paused, stuck,
-//! waiting, incomplete or rolled back.
-//!
-//! A *rollout* replaces a service's tasks with those of another *revision*, which is one version of
-//! its spec. A *hook* is a job that must succeed first. An *obstacle* is what keeps one task from
-//! running, and a task's *successor* is its replacement.
+//! The conditions of a rollout that is paused, stuck, waiting, incomplete or rolled back.
 
 use super::{ServiceSurvey, with_obstacle};
 use crate::features::tasks::health::BLOCKED_GRACE;

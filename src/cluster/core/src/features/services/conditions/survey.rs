@@ -1,9 +1,4 @@
 //! One pass over a service's tasks, which classifies each slot by the health of its tasks.
-//!
-//! A *slot* is one replica's position in a service. A task is *live* if its desired state is
-//! `Ready` or `Running`. An *obstacle* is what keeps a task from running, and a task's *successor*
-//! is its replacement. A *hook* is a job that must succeed before the tasks of a new revision
-//! start.
 
 use super::{ServiceSurvey, Tally};
 use crate::features::jobs::conditions::volume_borrower;

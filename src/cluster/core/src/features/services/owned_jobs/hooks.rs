@@ -1,5 +1,5 @@
-//! The effect of a service's update on its *pre-start hook*: a list of *steps* that must succeed
-//! before a revision's tasks start. Each step is one *run* of the hook's job.
+//! The effect of a service's update on its pre-start hook. A hook is a list of *steps*, and each
+//! step is one run of the hook's job.
 //!
 //! The request that selects a revision also queues the hook's runs, in the same entry. A hook
 //! therefore runs once for a request, whichever leader executes it.
@@ -7,9 +7,7 @@
 //! Invariant: while a hook has not succeeded, the service's `previous` revision is one that needs
 //! no hook.
 //!
-//! The hook's *owner* is that service. Its *requested* revision is the one that an operator
-//! selected last, even if it was rolled back automatically. A step's outcome is *unknown* if it may
-//! have run, but has no result.
+//! A step's outcome is *unknown* if it may have run, but has no result.
 
 use super::OwnedTask;
 use crate::features::services::commands::ServiceValidator;

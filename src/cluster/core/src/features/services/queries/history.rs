@@ -1,8 +1,4 @@
 //! The query for a service's history: its revisions, and the part that each one plays now.
-//!
-//! A *revision* is one version of a service's spec, and a *rollout* replaces the tasks with those
-//! of another revision. A *predecessor* is a removed service of the same name. A *hook* is a
-//! pre-start job that must succeed before the tasks of a revision start.
 
 use crate::machinery::query::Query;
 use crate::machinery::query::view::RevisionView;

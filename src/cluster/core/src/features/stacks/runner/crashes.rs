@@ -2,10 +2,6 @@
 //!
 //! By default, the nodes restart the tasks of a new service indefinitely, so its verdict never
 //! reports a failure. A release therefore counts the failed attempts itself.
-//!
-//! A *release* is one deploy or rollback of a stack, which the leader carries out. A service's
-//! *verdict* is the leader's judgement of its rollout, such as converged or failed. An *attempt* is
-//! one run of a task's container.
 
 use crate::features::stacks::Deployed;
 use crate::state::cluster::ClusterState;

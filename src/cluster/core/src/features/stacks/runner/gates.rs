@@ -7,14 +7,8 @@
 //! - The conditions in its `depends_on`. A rollback ignores them, because it starts nothing new.
 //! - A ready task of each service that takes over one of its routes.
 //!
-//! # Terms
-//!
-//! - A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
-//!   *step* for each service. To *write* the service is to create or update it.
-//! - A *detached* release ends after its writes, without waiting for the services to converge.
-//! - A `Watch` is what the release has observed of one step's service. Its `latest` is `None` until
-//!   that service is written.
-//! - A *verdict* is the leader's judgement of a rollout, such as converged or failed.
+//! A `Watch` is what the release has observed of one step's service. Its `latest` is `None` until
+//! that service is written.
 
 use super::Watch;
 use super::crashes::REPEATED_CRASHES;

@@ -1,24 +1,14 @@
 //! The execution of one running release.
 //!
-//! It writes the objects, and then each service as soon as its [`gates`] are open. It waits until
-//! all services have converged or failed, and prunes last, so that a failed release removes nothing
-//! that it need not. After a failure, it rolls back its updates, and waits for those services.
+//! It writes the networks, secrets and configs, and then each service as soon as its [`gates`] are
+//! open. It waits until all services have converged or failed, and prunes last, so that a failed
+//! release removes nothing that it need not. After a failure, it rolls back its updates, and waits
+//! for those services.
 //!
-//! A *round* is one call of `Runner::advance`. Its changes form one *entry* of the command log.
+//! A *round* is one call of `Runner::advance`. Its changes form one entry of the command log.
 //!
 //! A new leader starts with a new runner. It counts the crashes of tasks from zero, and continues
 //! the timeout from the release's last write.
-//!
-//! # Terms
-//!
-//! - A *release* is one deploy or rollback of a stack, which the leader carries out. It has one
-//!   *step* for each service. To *write* the service is to create or update it. The *objects* are
-//!   the networks, secrets and configs.
-//! - A step's *gates* are the conditions that must hold before its write.
-//! - To *prune* is to remove the services that the stack's files no longer contain.
-//! - A *detached* release ends after its writes, without waiting for the services to converge.
-//! - A release is *overridden* if another command changes one of its services.
-//! - A *hook* is a job that must succeed before a service's new tasks start.
 
 mod crashes;
 mod gates;

@@ -1,6 +1,4 @@
 //! The state of one service, relative to the revision that a release has selected for it.
-//!
-//! The leader's *verdict* on a service states whether its latest change has converged or failed.
 
 use super::crashes::{Crashes, see_tasks};
 use crate::features::canary::queries::awaits_promotion;

@@ -1,8 +1,4 @@
 //! The reasons why the rollback of a stack leaves out a service.
-//!
-//! A *revision* is one version of a service's spec. A service is *pruned* if a deploy has removed
-//! it because the stack's files lack it. A volume is *bound* if a record names the node with its
-//! data.
 
 use crate::features::stacks::history::History;
 use crate::features::volumes::hidden::SpecChange;

@@ -1,16 +1,11 @@
 //! The writes of a release's networks, secrets and configs. They precede those of its services.
 //!
-//! New content of a secret or config is a new *version*, such as `key.v2`. A *rotation* is a
-//! version that an operator has created with `peer secret update` or `peer config update`. It takes
-//! precedence over an unchanged file.
+//! A [rotation](super::versions) takes precedence over an unchanged file.
 //!
-//! A *release* is one deploy or rollback of a stack, which the leader carries out. Its *manifest*
-//! is the desired state of the stack, which the client has derived from the Compose files.
 //! `release.versions` has the selected version of each of the manifest's secrets and configs, in
 //! the same order. Its length therefore shows how many are done.
 //!
-//! An *entry* is one atomic write to the command log. When it is full, the next call continues. A
-//! `part` is a path in the Compose files, such as `networks.front`, for errors and warnings.
+//! When an entry of the command log is full, the next call continues.
 
 use super::Writer;
 use super::networks::check_existing;

@@ -2,8 +2,8 @@
 //!
 //! The content of an object never changes. New content is another object, its next *version*. The
 //! versions are named `NAME`, `NAME.v2` and so on. A *rotation* is a version that an operator has
-//! created with `peer secret update`. A release gives its services the version that it has
-//! selected, or else the latest rotation after that one.
+//! created with `peer secret update` or `peer config update`. A release gives its services the
+//! version that it has selected, or else the latest rotation after that one.
 
 use crate::features::stacks::draft::Draft;
 use crate::state::cluster::ClusterState;

@@ -1,7 +1,4 @@
 //! The recent failures in a task's slot, and the detection of a crash loop.
-//!
-//! A *slot* is one replica's position in a service, which successive tasks fill. An *attempt* is
-//! one run of a task's container.
 
 use super::{Failure, LiveTask, Obstacle};
 use crate::machinery::query::describe::phase_age;

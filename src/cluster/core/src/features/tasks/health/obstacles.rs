@@ -1,7 +1,6 @@
 //! The texts that explain why a task is not running, and what the operator can do about it.
 //!
-//! Each text is an `Obstacle`: a cause, a fix and a severity. A task's *successor* is its
-//! replacement.
+//! Each text is an `Obstacle`: a cause, a fix and a severity.
 
 use super::{LiveTask, Obstacle};
 use crate::state::cluster::ClusterState;

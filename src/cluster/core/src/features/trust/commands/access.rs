@@ -2,7 +2,7 @@
 //! [unlock key](crate::features::trust::autolock).
 //!
 //! A client is accepted if one of its certificates is listed in its record. The private key of the
-//! certificate authority (CA) is *sealed*: encrypted under the cluster key.
+//! certificate authority (CA) is sealed.
 
 use crate::features::trust::autolock;
 use crate::machinery::command::definition::Definition;

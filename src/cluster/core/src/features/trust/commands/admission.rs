@@ -1,18 +1,15 @@
 //! Validation of join tokens, and of the requests that admit nodes. To *admit* a node is to write
-//! its *admission*, the record that makes it a member.
+//! its admission.
 //!
 //! This file admits nodes. `token_checks` decides whether a token is valid, and `credentials`
 //! creates, revokes and rotates tokens and keys.
 //!
-//! There are two kinds of token. An *issued* token has a record. A *standing* token, which Docker's
-//! API shows, is derived from the current cluster key. It does not expire, so a role has one only
-//! after `docker swarm init` or `docker swarm join-token --rotate` has requested it.
+//! There are two kinds of token. An *issued* token has a record and expires. A *standing* token,
+//! which Docker's API shows, is derived from the current cluster key. It does not expire, so a role
+//! has one only after `docker swarm init` or `docker swarm join-token --rotate` has requested it.
 //!
 //! The cluster's settings have a token *generation* for each role, and raising it invalidates all
 //! tokens of that role.
-//!
-//! A node has one of two roles: a *worker* may only run tasks, and a *full* node also has the
-//! cluster key.
 //!
 //! # Invariants
 //!

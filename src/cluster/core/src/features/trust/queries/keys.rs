@@ -1,8 +1,7 @@
 //! Queries about the cluster key and the values that it seals.
 //!
-//! To *seal* a value is to encrypt it under the *cluster key*. Only *full nodes* have that key. A
-//! *worker*, which may only run tasks, does not. A service's environment is sealed too: its stored
-//! spec has a *placeholder* instead of the variables.
+//! A service's environment is sealed too: its stored spec has a placeholder instead of the
+//! variables.
 
 use crate::features::trust::autolock::Autolock;
 use crate::features::trust::sealing;

@@ -1,9 +1,6 @@
 //! Queries about the list of members and the join tokens.
 //!
-//! A node's *admission* is the record that makes it a member. The *roster* has each member's
-//! current key and role. A *worker* is a node that may only run tasks. All other nodes are *full
-//! nodes*. An *issued* token has a record and expires, and a *standing* one, which Docker's API
-//! shows, does neither (see [`admission`]).
+//! [`admission`] describes issued and standing tokens.
 
 use crate::features::trust::commands::admission;
 use crate::features::trust::commands::admission::ValidToken;

@@ -1,8 +1,8 @@
 //! Selection of the data keys that another node may receive for its tasks.
 //!
-//! Secrets, configs, environments and registry credentials are *sealed*: each is encrypted under
-//! its own *data key*, and bound to a *context* that names its object. A worker lacks the cluster
-//! key from which those keys derive, so it must request them to *open* (decrypt) the values.
+//! Secrets, configs, environments and registry credentials are each sealed under their own
+//! [data key](super). A worker lacks the cluster key from which those keys derive, so it must
+//! request them to open the values.
 
 use super::{MAX_REQUESTED_TASKS, auth_context, env_context, field_context, object_context};
 use crate::state::cluster::{ClusterState, SpecCache};

@@ -1,6 +1,4 @@
 //! Conversion of whole records between their sealed and their plaintext form.
-//!
-//! See [`super`] for *seal*, *open*, *context*, *data key* and *placeholder*.
 
 use super::{
     NO_RANDOMNESS, UNLOCK_KEY_CONTEXT, auth_context, env_context, field_context, object_context,

@@ -1,8 +1,7 @@
 //! Sealing of the environment and the registry credentials in a new revision of a service.
 //!
-//! To *seal* a value is to encrypt it with a key derived from the cluster key, and to *open* it is
-//! to decrypt it. Its *context* ties it to one service. The stored spec has a *placeholder* instead
-//! of the environment's variables.
+//! The [context](super) of each value ties it to one service. The stored spec has a placeholder
+//! instead of the environment's variables.
 
 use super::{NO_RANDOMNESS, auth_context, env_context, field_context};
 use crate::state::io::RequestError;

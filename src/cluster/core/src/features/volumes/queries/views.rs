@@ -1,7 +1,4 @@
 //! The list of bound volumes, each with the services and tasks that use it.
-//!
-//! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
-//! *claims* the volumes that tie it to that node.
 
 use crate::features::volumes::standby::queries::StandbyView;
 use crate::machinery::query::Query;

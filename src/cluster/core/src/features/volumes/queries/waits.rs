@@ -1,7 +1,4 @@
 //! The reason why a task waits for the node that has its data.
-//!
-//! A volume's *binding* is the record that names the node with its data. A task *claims* the
-//! volumes that tie it to that node.
 
 use crate::machinery::query::Query;
 use crate::state::cluster::ClusterState;

@@ -1,7 +1,6 @@
 //! The leader's decisions about standbys: the node of each, and the automatic failover.
 //!
-//! A *run permit* is the leader's time-limited permission, without which the task of a service with
-//! `peer.standby=auto` does not run.
+//! The task of a service with `peer.standby=auto` does not run without a run permit.
 //!
 //! # Invariants
 //!

@@ -1,6 +1,4 @@
-//! The events of the *lease*, the right to lead: changes of the leader and of the voters.
-//!
-//! A *generation* is one run of this agent. A *term* identifies one period of leadership.
+//! The events of the lease: changes of the leader and of the voters.
 
 use super::{EventRecorder, hostname_or_empty};
 use crate::machinery::cluster_events::builder::EventBuilder;

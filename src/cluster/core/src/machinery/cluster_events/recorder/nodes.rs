@@ -1,6 +1,4 @@
 //! The events of nodes.
-//!
-//! A *snapshot* is the last reported state of a node. An event describes how it has changed.
 
 use super::{AVAILABILITY, DISK_PRESSURE, EventRecorder, ROLE, STATE};
 use crate::machinery::cluster_events::ClusterEventKind;

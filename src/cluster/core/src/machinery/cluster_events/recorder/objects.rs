@@ -1,6 +1,4 @@
 //! The events of secrets, configs, networks and API clients.
-//!
-//! A *snapshot* is the last reported state of an object. An event describes how it has changed.
 
 use super::EventRecorder;
 use crate::machinery::cluster_events::ClusterEventKind;

@@ -1,4 +1,4 @@
-//! The events of *rollouts*: the updates and rollbacks of a service's tasks.
+//! The events of rollouts.
 
 use super::{EventRecorder, UPDATE};
 use crate::machinery::cluster_events::builder::EventBuilder;

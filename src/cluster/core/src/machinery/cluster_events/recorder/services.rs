@@ -1,6 +1,4 @@
 //! The events of services.
-//!
-//! A *snapshot* is the last reported state of a service. An event describes how it has changed.
 
 use super::{EventRecorder, IMAGE, REPLICAS, hostname_or_empty};
 use crate::machinery::cluster_events::builder::EventBuilder;

@@ -1,6 +1,4 @@
 //! The events of tasks.
-//!
-//! A *snapshot* is the last reported state of a task. An event describes how it has changed.
 
 use super::{DESIRED, EventRecorder, STATE, hostname_or_empty};
 use crate::machinery::cluster_events::builder::EventBuilder;

@@ -1,8 +1,8 @@
 //! This node's confirmations that it no longer routes to the stopping tasks of other nodes.
 //!
-//! A request names a *position*: a record in the *log* that one node wrote in one run of its agent.
-//! The request first waits for that record. It then waits until the *data plane*, which forwards
-//! the traffic, has applied a table that was computed from all records up to that position.
+//! A request names the position of a record in one generation's log. The request first waits for
+//! that record. It then waits until the data plane has applied a table that was computed from all
+//! records up to that position.
 
 use super::{Deregistrations, MAX_PENDING_CONFIRMATIONS, Position, Positions, RESEND_INTERVAL};
 use crate::machinery::routing::Routes;

@@ -1,7 +1,7 @@
 //! The DNS rules of a local task: where it resolves names, and where its other queries go.
 //!
-//! An *overlay* network spans the cluster, and a *node-local* one exists separately on each engine.
-//! The *router* is this node's gateway to the overlays, and runs their DNS server.
+//! The router is this node's gateway to the [overlays](crate::features::networks), and runs their
+//! DNS server.
 
 use super::{NetworkRoutes, peer_group, stack_of};
 use crate::state::cluster::ClusterState;

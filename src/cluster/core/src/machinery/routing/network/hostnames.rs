@@ -1,7 +1,4 @@
 //! The hostnames of containers. A spec sets one as fixed text or as a template.
-//!
-//! An *overlay* is a network that spans the cluster. The *router* is this node's gateway to the
-//! overlays, and runs their DNS server. A *standalone* container is one that is not a task.
 
 use crate::state::cluster::ClusterState;
 use crate::state::cluster::references::Resolver;

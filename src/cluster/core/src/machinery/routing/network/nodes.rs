@@ -1,11 +1,8 @@
-//! The network table's entries for nodes: the tunnel to each (its *peer* entry), its *blocks* (its
-//! parts of the subnets), and its *standalone* containers, which are not tasks.
+//! The network table's entries for nodes: the tunnel to each (its peer entry), its
+//! [blocks](crate::features::networks), and its standalone containers.
 //!
-//! The *ingress* network carries published ports between nodes.
-//!
-//! A *worker* is a node that may only run tasks, and must not attract another node's traffic. If it
-//! reports the tunnel key or the address of another node, its *rival*, the worker is *shadowed*: it
-//! gets no tunnel.
+//! A worker must not attract another node's traffic. If it reports the tunnel key or the address of
+//! another node, its *rival*, the worker is *shadowed*: it gets no tunnel.
 
 use super::NetworkRoutes;
 use crate::state::cluster::ClusterState;

@@ -1,8 +1,6 @@
 //! The leader's changes that replace the cluster key, or that grant it to another node.
 //!
-//! The *cluster key* encrypts secrets, configs and environments. A *grant* is that key, encrypted
-//! to one node's public *encryption key*. Only full nodes get one. A node's *admission* is the
-//! record with its role and its public keys.
+//! Only full nodes get a [grant](super) of the key.
 
 use super::current_key;
 use crate::state::cluster::{Changes, ClusterState};

@@ -1,8 +1,7 @@
 //! The sending of messages to members.
 //!
 //! Most messages wait in the [`Outbox`] until all earlier disk writes are durable. Each method
-//! states when it waits less. A *generation* is one run of the agent, and gossip carries its
-//! number.
+//! states when it waits less.
 
 use super::Members;
 use crate::state::disk;

@@ -1,8 +1,8 @@
 //! The garbage among the records of services: old revisions, canary reports, and everything that a
 //! removed service has left.
 //!
-//! A revision is kept while a task or its service's record refers to it. A service's id is derived
-//! from its name, so a removed service of the same name, its *predecessor*, had the same id.
+//! A revision is kept while a task or its service's record refers to it. A service has the same id
+//! as its [predecessor](crate::features::services::commands).
 
 use super::Garbage;
 use peer_model::ids::ServiceId;

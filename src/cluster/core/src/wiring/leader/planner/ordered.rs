@@ -1,5 +1,5 @@
-//! The results of plans that wait for the command log: automatic rollbacks, and changes of
-//! *ordered* records, which only a committed entry can change.
+//! The results of plans that wait for the command log: automatic rollbacks, and changes of ordered
+//! records.
 //!
 //! The ordered records that a plan changes are volume bindings, rebalancings and the runs of jobs.
 //! The log takes one entry at a time, so an operator's command can overtake such a change. The

@@ -1,7 +1,4 @@
 //! The inputs whose changes schedule a plan, and what that plan must visit.
-//!
-//! A *plan* runs the orchestrator, which decides the tasks, and then the address allocator. The
-//! *cooldown* is the short pause after a plan, in which further changes accumulate.
 
 use super::Planner;
 use crate::features::canary::StepAssessment;

@@ -1,7 +1,4 @@
 //! The part of this node's description that reports the ports which it cannot open.
-//!
-//! The *data plane* forwards the traffic of published ports. The *edge* consists of its listeners
-//! for the HTTP routes.
 
 use super::LocalDescription;
 use crate::state::outbox::Outbox;

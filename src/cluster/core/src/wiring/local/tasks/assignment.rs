@@ -1,11 +1,4 @@
 //! Derivation of a local task's [`Assignment`] from the records.
-//!
-//! An assignment is everything that the executor needs to run one task. Its *inputs* are the
-//! records whose change requires a new one.
-//!
-//! A task is *live* if its desired state is `Ready` or `Running`. Its *claims* are the volumes that
-//! tie it to the node with their data. A *sealed* value is encrypted, and to *open* it is to
-//! decrypt it.
 
 use super::LocalTasks;
 use super::start_blockers::binding_wait;

@@ -1,8 +1,6 @@
 //! The reasons for which a local task must not start its container yet.
 //!
-//! Most of them protect volumes. A volume's *binding* is the record that names the node with its
-//! data. A *hold* on the binding stops the volume's tasks while that data is copied. A task is
-//! *live* if its desired state is `Ready` or `Running`.
+//! Most of them protect volumes.
 
 use super::LocalTasks;
 use crate::state::cluster::SpecCache;

@@ -4,8 +4,8 @@
 //! unless the executor [resumes from it](peer_executor::Executor::resume_from) or only
 //! [repeats a start](repeats_start).
 //!
-//! After a restart, the agent briefly waits for current records from another node. During this
-//! *sync wait*, it holds back the statuses that could overwrite a newer one.
+//! After a restart, the agent briefly waits for current records from another node. During this sync
+//! wait, it holds back the statuses that could overwrite a newer one.
 
 use super::LocalTasks;
 use crate::state::io::Notice;

@@ -1,10 +1,6 @@
-//! Selection of the records that a worker *reverts*: it replaces each with the version in the
-//! leader's *snapshot*, or deletes it if the snapshot has none.
+//! Selection of the records that a worker [reverts](super).
 //!
-//! A *log* is the numbered sequence of records that one node wrote in one run of its agent. A
-//! record's *position* is its log and its number in that log. A log is *lost* if this worker has
-//! records at its end that no full node has. A snapshot *covers* a position if the leader has that
-//! record, or one that has replaced it.
+//! A generation's log is *lost* if this worker has records at its end that no full node has.
 
 use crate::state::cluster::ClusterState;
 use crate::wiring::worker_filter::{Permission, permission};

@@ -2,11 +2,10 @@
 //!
 //! It has three stages:
 //!
-//! 1. A *barrier* checks for a leader with a quorum. If there is one, nothing is changed.
+//! 1. A barrier checks for a leader with a quorum. If there is one, nothing is changed.
 //! 2. This node fetches the command logs of the reachable nodes, except for workers. They may have
 //!    entries that it lacks.
-//! 3. This node elects itself in a new *epoch*, which supersedes all earlier leaders and voter
-//!    sets.
+//! 3. This node elects itself in a new epoch, which supersedes all earlier leaders and voter sets.
 
 use super::{AfterBarrier, OpenRequests, Stage};
 use crate::machinery::command::audit::Accessed;

@@ -1,12 +1,9 @@
 //! Detects that a request's [`Stage`] is complete or has timed out, and selects the reply or the
 //! next stage.
 //!
-//! A *barrier* shows that there is a leader with a quorum. A *ticket* identifies a command across a
-//! client's retries. Its `since` is set once an attempt may have been sent. From then on, the reply
-//! is the leader's or "outcome unknown", but never a refusal by this node.
-//!
-//! A *forced recovery* replaces the voters after the quorum was lost. It collects the logs of the
-//! reachable nodes, and then waits for this node's election.
+//! Once the `since` of a request's [ticket](crate::state::ticket) is set, an attempt may have been
+//! sent. From then on, the reply is the leader's or "outcome unknown", but never a refusal by this
+//! node.
 
 use super::recovery::Recovery;
 use super::{AfterBarrier, OpenRequest, OpenRequests, Stage, Submission, empty_receipt, reply};

@@ -1,9 +1,8 @@
-//! Records the results that the leader's agent reports from its *jobs* for the ACME account: a
-//! created or updated account, the key to which it is about to switch, or a failure.
+//! Records the results that the leader's agent reports from its [jobs](crate::features::https) for
+//! the ACME account: a created or updated account, the key to which it is about to switch, or a
+//! failure.
 //!
-//! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result,
-//! and its *ticket* identifies it. A key's *thumbprint* identifies that key. Its *key generation*
-//! shows whether a node that is no longer trusted may have it.
+//! A key's *thumbprint* identifies that key.
 
 use super::open_attempt;
 use crate::features::https::commands::certificates::state_change;

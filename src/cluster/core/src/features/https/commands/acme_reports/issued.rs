@@ -1,8 +1,5 @@
-//! Records the certificates that the leader's agent has obtained, and their *renewal windows*: the
-//! periods in which the certificate authority (CA) suggests renewing them.
-//!
-//! An *attempt* is one try at the CA. It is *open* until it has a result, and its *ticket*
-//! identifies it. A key is *exposed* if a node that is no longer trusted may have it.
+//! Records the certificates that the leader's agent has obtained, and their
+//! [renewal windows](crate::features::https).
 //!
 //! Invariant: a certificate is stored whenever it is more useful than the current one, even if its
 //! attempt is no longer open.

@@ -1,7 +1,5 @@
-//! The reports about the start and the failure of an *order* for a host's certificate.
-//!
-//! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result,
-//! and its *ticket* identifies it.
+//! The reports about the start and the failure of an [order](crate::features::https) for a host's
+//! certificate.
 
 use super::account::account_change;
 use super::open_attempt;

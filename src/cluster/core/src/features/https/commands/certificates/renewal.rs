@@ -1,7 +1,7 @@
 //! Validation of the request to order a host's certificate now.
 //!
-//! An *attempt* is one try to order it from the certificate authority (CA). After a failed one, the
-//! next waits for the cluster's own *backoff*, and for any wait that the CA has requested.
+//! After a failed attempt, the next waits for the cluster's own backoff, and for any wait that the
+//! certificate authority (CA) has requested.
 
 use super::{put_order, state_change};
 use crate::features::https::schedule::AT_ONCE;

@@ -1,4 +1,4 @@
-//! Validation of the settings of the *edge*: every node's listeners on the HTTP and HTTPS ports.
+//! Validation of the settings of the edge.
 
 use super::check_unpublished;
 use crate::machinery::command::definition::Definition;

@@ -1,6 +1,6 @@
 //! Warnings about the routes of a service that is created or updated.
 //!
-//! A route's *address* is its host and path. Its *target* is the port in the container.
+//! A route's *address* is its host and path.
 
 use super::{address, by_address, is_from_stack_deploy};
 use crate::features::https::{Provider, TlsRecords};

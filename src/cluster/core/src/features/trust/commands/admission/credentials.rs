@@ -1,10 +1,6 @@
 //! Validation of the requests that create, revoke or rotate join tokens and the nodes' signing
 //! keys.
 //!
-//! An *issued* token has a record and expires. A *standing* token, which Docker's API shows, is
-//! derived from the cluster key and does not expire. Each role has a token *generation*, and
-//! raising it invalidates all tokens of that role.
-//!
 //! A parameter `earlier` has the changes of the preceding requests of the same batch.
 
 use super::{seal_context, settings, write_token};

@@ -1,8 +1,4 @@
-//! The check that a join token can admit a node, and the derivation of standing tokens.
-//!
-//! An *issued* token has a record and expires. A *standing* token, which Docker's API shows, is
-//! derived from the cluster key and does not expire. Each role has a token *generation*, and
-//! raising it invalidates all tokens of that role.
+//! The check that a join token can admit a node, and the derivation of [standing](super) tokens.
 
 use super::{issued_token, seal_context, settings};
 use crate::state::cluster::ClusterState;
