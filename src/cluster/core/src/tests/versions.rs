@@ -113,3 +113,16 @@ fn running_agent_stops_when_the_minimum_exceeds_its_version() {
         node.warnings
     );
 }
+
+#[test]
+fn node_checks_a_network_only_for_a_leader_of_the_previous_release() {
+    let spec = r#"{"Name": "net", "Driver": "overlay", "Options": {"unknown": "1"}}"#;
+
+    for (max, warnings) in [(VersionRange::CURRENT.max, 0), (6, 1)] {
+        let mut node = SingleNode::new_leader();
+        restart(&mut node, VersionRange { min: 1, max }).unwrap();
+
+        let checked = node.core.query().check_network_for_older_leader(spec);
+        assert_eq!(checked.unwrap().len(), warnings);
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! A setting that would fail is an error. A setting that has no effect is a warning.
 
+use crate::machinery::query::Query;
 use crate::state::cluster::ClusterState;
 use crate::state::io::{RequestError, ResourceKind, Warning, WarningCode};
 use peer_api_types::{IpamConfig, NetworkCreateRequest, Scope};
@@ -10,12 +11,31 @@ use peer_model::networks::request::{MTU, PREDEFINED_NETWORKS, ipam_driver, reque
 use peer_model::networks::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec, is_node_local};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::HOST_NETWORK;
+use peer_model::wire::version::Feature;
 use peer_network::allocator::SubnetError;
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// The smallest MTU that IPv4 allows.
 const MIN_MTU: u16 = 68;
+
+impl Query<'_> {
+    /// Checks a new network in place of a leader of the previous release, which does not. Returns the
+    /// warnings that such a leader omits.
+    ///
+    /// # Errors
+    /// Fails if that leader would accept a network that this release refuses.
+    pub fn check_network_for_older_leader(
+        &self,
+        spec_json: &str,
+    ) -> Result<Vec<Warning>, RequestError> {
+        let leader = self.cluster.leader(self.now.mono);
+        match leader.and_then(|(node, _)| self.cluster.store.description(node)) {
+            Some(it) if it.protocol.max < Feature::LATEST.since => check(spec_json, self.cluster),
+            _ => Ok(Vec::new()),
+        }
+    }
+}
 
 /// Checks a new cluster network. Returns warnings for its ignored settings.
 pub(super) fn check(spec_json: &str, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {

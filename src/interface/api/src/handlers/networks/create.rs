@@ -69,6 +69,12 @@ async fn create_in_cluster(api: &Api, spec: &NetworkCreateRequest) -> ApiResult 
     consistency::before_command(api).await?;
 
     let spec_json = json!(spec).to_string();
+    let checked = spec_json.clone();
+    let checking = api
+        .agent
+        .query(move |core| core.query().check_network_for_older_leader(&checked));
+    let omitted_warnings = checking.await??;
+
     let request = if spec.ingress == Some(true) {
         CoreRequest::CreateIngress { spec_json }
     } else {
@@ -78,7 +84,7 @@ async fn create_in_cluster(api: &Api, spec: &NetworkCreateRequest) -> ApiResult 
             data: Vec::new(),
         }
     };
-    let receipt = match api.agent.request(request).await {
+    let mut receipt = match api.agent.request(request).await {
         Ok(receipt) => receipt,
         Err(error) => return Err(with_swarm_wording(api, error).await),
     };
@@ -88,6 +94,8 @@ async fn create_in_cluster(api: &Api, spec: &NetworkCreateRequest) -> ApiResult 
     if is_overlay && let Ok(id) = receipt.id.parse() {
         let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
     }
+
+    receipt.warnings.extend(omitted_warnings);
     response::network_created(receipt)
 }
 
