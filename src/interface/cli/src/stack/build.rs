@@ -97,7 +97,7 @@ pub struct ProvidedImage {
 /// The place that has the image of a build.
 pub enum ImageSource {
     /// The builder's engine.
-    Local(LocalImage),
+    Local(Box<LocalImage>),
     /// The cluster, which has it under a name of the other stack.
     Promoted,
 }
@@ -174,7 +174,7 @@ impl ImageProvider<'_> {
                     Some(local) => {
                         record.volumes = local.volumes();
                         record.bases = record::bases(name, &local, jobs, stack, self.client).await;
-                        ImageSource::Local(local)
+                        ImageSource::Local(Box::new(local))
                     }
                     None => ImageSource::Promoted,
                 };
