@@ -1,4 +1,4 @@
-//! What a limited client may see, and the concealment of other stacks' names.
+//! The objects that a limited client may see, and the concealment of other stacks' names.
 
 use super::{Resource, Territory};
 use crate::state::io::RequestError;
