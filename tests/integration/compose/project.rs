@@ -50,10 +50,10 @@ async fn search_for_volumes_affects_the_plan_but_no_refused_request() {
     // This node may have any volume, so each search ends with a binding.
     cli.demo.stop(2).await;
 
-    let mount = "--mount-add source=files,target=/files";
-    cli.try_run(0, &format!("service update -d --replicas 2 {mount} web"))
+    let flags = "--mount-add source=files,target=/files --label-add peer.ports.80=listen=::1";
+    cli.try_run(0, &format!("service update -d {flags} web"))
         .await
-        .expect_error("2 replicas would write to");
+        .expect_error("peer.ports.80");
     assert!(!cli.run(0, "volume ls").await.contains("files"));
 
     write_project(&cli, &greeter("db", "volumes: ['data:/data']", ""));
