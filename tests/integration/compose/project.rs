@@ -65,6 +65,26 @@ async fn search_for_volumes_affects_the_plan_but_no_refused_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rollback_to_a_network_that_is_no_longer_internal_is_refused() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let web = greeter("web", "", "");
+
+    for network in ["name: back, internal: true", "name: other"] {
+        let networks = format!("networks: {{default: {{{network}}}}}");
+        let file = format!("{{name: st, {networks}, services: {{{web}}}}}");
+        cli.write_file("compose.yaml", &file);
+        cli.run(0, "deploy").await;
+    }
+    cli.run(0, "network rm back").await;
+    cli.run(0, "network create --driver overlay back").await;
+
+    let output = cli.try_run(0, "stack rollback st --to 1").await;
+
+    output.expect_error("cannot apply internal: true");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_stack_with_the_name_of_a_service_is_refused() {
     let cli = CliHarness::start(PEER, 1).await;
     let services = [greeter("db", "", ""), greeter("st", "", "")];

@@ -104,7 +104,9 @@ fn missing_restriction(
     existing: &NetworkCreateRequest,
     wanted: &ManifestNetwork,
 ) -> Option<&'static str> {
-    if wanted.internal == Some(true) && existing.internal != Some(true) {
+    // A manifest of an earlier release has this setting only in its spec.
+    let internal = wanted.internal.or_else(|| wanted.spec.as_ref()?.internal);
+    if internal == Some(true) && existing.internal != Some(true) {
         return Some("internal: true");
     }
     if wanted.attachable == Some(false) && existing.attachable == Some(true) {

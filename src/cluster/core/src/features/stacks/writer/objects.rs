@@ -24,7 +24,7 @@ use peer_api_types::{
 use peer_model::ids::ObjectId;
 use peer_model::secrets::{Object, ObjectKind, template_driver};
 use peer_model::spec::Route;
-use peer_model::stacks::{Change, ROTATED_LABEL, Verb};
+use peer_model::stacks::{Cause, Change, ROTATED_LABEL, Verb};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -84,9 +84,10 @@ impl Writer<'_> {
             self.check_name(ObjectKind::Network, &network.name, network.spec.is_some())
                 .map_err(|error| Refusal::of_part(part.clone(), error))?;
 
-            // A rollback must remain possible.
+            // An undo returns to the revisions that ran, and not to the files of a release.
+            let is_undo = matches!(self.release.cause, Cause::Undo(_));
             let existing = find(ObjectKind::Network, &network.name, self.cluster());
-            if let Some(existing) = existing.filter(|_| !self.release.cause.is_rollback()) {
+            if let Some(existing) = existing.filter(|_| !is_undo) {
                 let warning = check_existing(existing, network, self.cluster())?;
                 self.plan.warn(&part, Vec::from_iter(warning));
             }
